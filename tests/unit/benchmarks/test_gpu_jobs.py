@@ -64,6 +64,7 @@ def test_every_job_is_accepted_and_a_failed_one_does_not_stop_the_next(tmp_path,
         apply_sets(document := load_document(path), sets)
         assert resolve_for_executor(document).experiment.colocate
     assert set(phases) == {
+        "admission",
         "multi",
         "e2e",
         "trl",
