@@ -10,7 +10,7 @@ from contextlib import suppress
 from types import CodeType, FunctionType
 from typing import Any, Final
 
-from libra.migrations.hashes import FROM_BYTECODE, class_label, migrated_hash
+from libra.migrations.hashes import FROM_BYTECODE, FROM_DATA, class_label, migrated_hash
 from libra.usercode.bytecode import (
     PYTHON,
     code_fields,
@@ -39,7 +39,8 @@ def earlier_hashes(root: Any) -> list[str]:
         digests = [walk.hexdigest()]
         if walk.has_isolated_eval:
             digests.append(_BytecodeWalk(root, isolates_eval=False).hexdigest())
-        return [each + FROM_BYTECODE for each in digests]
+        endings = [FROM_BYTECODE] if walk.has_bytecode else [FROM_BYTECODE, FROM_DATA]
+        return [each + ending for ending in endings for each in digests]
     return []
 
 
@@ -78,6 +79,7 @@ class _BytecodeWalk(Walk):
         return ["class", cls.__name__, cls.__bases__, *sorted(members)]
 
     def function_parts(self, function: FunctionType) -> list[Any]:
+        self.has_bytecode = True
         cells = list(map(closure_of(function).get, function.__code__.co_freevars))
         if not self.is_user_module(function.__globals__.get("__name__", "__main__")):
             return ["function", function.__code__.co_qualname, *cells]

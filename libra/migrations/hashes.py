@@ -25,7 +25,9 @@ from libra.usercode.bytecode import PYTHON
 
 FROM_SOURCE: Final = "-source"
 FROM_BYTECODE: Final = f"-py{PYTHON}"
-_FORM: Final = re.compile(r"([0-9a-f]{16,64})(-source|-py[\d.]*)")
+FROM_DATA: Final = "-data"
+"""Ends the form of an earlier release's hash that has no function in it, and so was the same under every Python."""
+_FORM: Final = re.compile(r"([0-9a-f]{16,64})(-source|-data|-py[\d.]*)")
 _BARE: Final = re.compile(r"[0-9a-f]{64}")
 _PREFIX: Final = "snapshot:"
 """Marked the hash of a loaded function in releases 0.5 to 0.7. Earlier ones hashed functions in another way."""
@@ -65,7 +67,7 @@ def differs(stored: object, current: object) -> bool:
         return stored != current
     if _BARE.fullmatch(stored) or stored.partition("-")[0] in forms:
         return False
-    return not other_python(stored) or stored.endswith(tuple(forms.values()))
+    return not other_python(stored) or FROM_DATA in forms.values() or stored.endswith(tuple(forms.values()))
 
 
 def other_python(stored: object) -> str:
