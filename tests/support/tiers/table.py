@@ -18,8 +18,8 @@ class Row(NamedTuple):
 
 
 def name_of(nodeid):
-    """Return a test's name in the table. Some cases have a whole file as their id."""
-    return nodeid[:240].rstrip()
+    """Return a test's name in the table. Some ids have a path in the checkout, or a whole file."""
+    return nodeid.replace(f"{ROOT}/", "")[:240].rstrip()
 
 
 def file_of(test):
