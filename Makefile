@@ -119,9 +119,10 @@ test-fast: $(STAMPS)/dev  ## every test that needs no real engine
 test-essential: $(STAMPS)/dev  ## the real tests of `make test`
 	if $(HAS_ENGINES); then $(REAL) --tier quick $(REAL_FILES); fi
 
+# A test that fails keeps its row, and does not stop the choice.
 test-costs: install-system $(STAMPS)/dev $(STAMPS)/real  ## measure all tests, or the files in ARGS, and choose their tiers
 	rm -rf build/costs
-	+@$(if $(ARGS),$(PYTEST) --record-costs build/costs $(ARGS), \
+	-+@$(if $(ARGS),$(PYTEST) --record-costs build/costs $(ARGS), \
 	  COSTS=build/costs tools/stages.sh "make test-costs:320" test-fast,test-engines+test-slurm)
 	$(PY) -m tests.support.tiers.choosing build/costs
 

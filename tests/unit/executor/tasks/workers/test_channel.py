@@ -109,6 +109,8 @@ def test_a_closed_channel_that_is_garbage_collected_leaves_no_pending_task(caplo
             del channel
             gc.collect()
 
+    gc.collect()  # Earlier tests may have left pending tasks.
+    caplog.clear()
     asyncio.run(body())
     assert not caplog.messages
 
