@@ -26,6 +26,8 @@ FAULTS: Final = ROOT / "tests/planted_faults.yaml"
 TIERS: Final = {"quick": "make test", "rest": "make test-all"}
 _NO_TESTS: Final = 5
 """pytest's exit status when a tier has no test in the given files."""
+_CRASHED: Final = 3
+"""pytest's exit status when a test file exits as it is imported."""
 _MOST_FAILURES: Final = 30
 
 
@@ -91,6 +93,8 @@ def failures(tree: Path, *arguments: str) -> list[str]:
     done = subprocess.run(command, cwd=tree, env=variables, capture_output=True, text=True, check=False)
     # A case's name may have any character, so the whole function is named.
     failed = re.findall(r"^(?:FAILED|ERROR) (tests/[^\s\[]+)", done.stdout, re.MULTILINE)
+    if done.returncode == _CRASHED and not failed:
+        return [each for each in arguments if each.startswith("tests")]
     if done.returncode not in (0, _NO_TESTS) and not failed:
         sys.exit(
             f"error: pytest ended with status {done.returncode}:\n{done.stdout[-2000:]}{done.stderr[-2000:]}"
@@ -106,7 +110,7 @@ def first_failure(fault: Fault, tree: Path, tier: str, tests: Sequence[str]) -> 
         return None
     with planted(fault, tree):
         failed = failures(tree, "--tier", tier, "-x", *tests)
-    if failed and failures(tree, "-x", *failed):
+    if failed and failures(tree, "--tier", tier, "-x", *failed):
         sys.exit(f"error: {failed[0]} fails without a planted fault; mend that first")
     return failed[0] if failed else None
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tools.planted_faults import ROOT, Fault, nearest_tests, planted, read_faults
+from tools.planted_faults import ROOT, Fault, failures, nearest_tests, planted, read_faults
 
 
 def test_a_fault_is_planted_and_taken_out_again(tmp_path):
@@ -21,6 +21,12 @@ def test_a_fault_is_planted_and_taken_out_again(tmp_path):
         planted(Fault("old", fault.file, "3", ""), tmp_path),
     ):
         pass
+
+
+def test_a_test_file_that_exits_as_it_is_imported_has_failed(tmp_path):
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/test_exits.py").write_text("raise SystemExit(2)\n")
+    assert failures(tmp_path, "-x", "tests/test_exits.py") == ["tests/test_exits.py"]
 
 
 def test_each_planted_fault_has_its_line_and_its_tests():
