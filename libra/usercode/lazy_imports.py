@@ -15,7 +15,7 @@ LAZY_IMPORT: Final[Any] = getattr(types, "LazyImportType", ())
 
 @dataclass(frozen=True)
 class FailedImport:
-    """A stand-in for a lazy import that fails in this process, as when only the cluster has that library.
+    """A proxy for a lazy import that fails in this process, as when only the cluster has that library.
 
     Like the lazy import, it tries again when it is used.
 
