@@ -1,5 +1,6 @@
 """The `Stepper` classes for external agents and workload playback, whose turns may start new training sequences."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -41,7 +42,9 @@ class AgentStepper(Stepper):
         name = episode.state.end_turn(episode, cached_tokens)
         return TurnOutcome(NextStep.UNKNOWN, name), name
 
-    async def follow(self, episode: Episode, action: Any) -> Result:
+    async def follow(
+        self, episode: Episode, action: Any, on_result: Callable[[ToolResult], None] = lambda result: None
+    ) -> Result:
         """Send the model's response to the agent, then wait for its next call or its reward."""
         state: Conversation = episode.state
         try:

@@ -10,7 +10,9 @@ from typing import Any, Final, NamedTuple
 from executor.backend.agents import AgentStepper, stepper_type
 from executor.backend.outages import Outages
 from executor.backend.referee import CompleteGroups, Referee
-from executor.backend.stepping import NextTurn, Retrying
+from executor.backend.retrying import Retrying
+from executor.backend.stepping import NextTurn
+from executor.backend.trials import Trials
 from executor.engines.http.features import ParseRequest
 from executor.engines.http.wire import GenerateResult
 from executor.engines.turns import TurnOutcome
@@ -98,7 +100,8 @@ class EpisodeStarts:
     def _report(self, event: ev.EnvironmentPrepared | ev.TrajectoryStarted) -> None:
         """Emit `event`, or `ActionFailed` if startup failed and the trajectory has not been dropped."""
         if (episode := self._get_episode(event.trajectory_id)) and episode.error:
-            self._emit(ev.ActionFailed(event.closes, FailureKind.ENGINE_ERROR, episode.error))
+            kind = FailureKind.ABORTED if episode.is_undecided else FailureKind.ENGINE_ERROR
+            self._emit(ev.ActionFailed(event.closes, kind, episode.error))
         else:
             self._emit(event)
 
@@ -151,7 +154,7 @@ class RealEnvironment:
         self._progress, self._emit, self._spawn, self._slots = progress, emit, spawn, slots
         self._open_episodes = open_episodes or OpenEpisodes()
         self._overlong = overlong or OverlongConfig()
-        self._referee = referee or Referee(Outages(0.0), None, progress.lowest_rewards)
+        self._referee = referee or Referee(Trials(Outages(0.0)), None, progress.lowest_rewards)
         self._groups = schedule and CompleteGroups(
             self._referee, store, progress, emit, spawn, schedule, self._overlong
         )
@@ -165,7 +168,7 @@ class RealEnvironment:
             score_timeout_s,
             step_timeout_s,
         )
-        self._retrying = Retrying(self.stepper, self._referee.trials)
+        self._retrying = Retrying(self.stepper, self._referee.trials, may_defer=schedule is not None)
         self._starts = EpisodeStarts(self.bring_up, store, emit, spawn)
         rules = environment.turn_rules
         self._sampling = store.sampling.bounded(rules.max_tokens, rules.stop)
@@ -183,6 +186,10 @@ class RealEnvironment:
         episode.settings, episode.sampling = self._settings, self._sampling
         self.stepper.open(episode)
 
+    def note_admitted(self, episode: Episode) -> None:
+        """Record that an episode is admitted, so that failed ones can wait for its calls as evidence."""
+        self._retrying.note_admitted(episode)
+
     async def bring_up(self, episode: Episode) -> Started:
         """Start an opened episode's sandbox or agent before its first turn, or record that the episode failed.
 
@@ -197,7 +204,6 @@ class RealEnvironment:
                 with waiting_for_slot():
                     await self._slots.acquire()
                 self._open_episodes.when_closed(episode, self._slots.release)
-            await self._referee.trials.outages.until_up()
             if trajectory_id in self._store and (failure := await self._retrying.launch(episode)):
                 self._referee.settle(episode, Report(failure=failure))
         self._coming_up.remove(trajectory_id)
@@ -211,12 +217,15 @@ class RealEnvironment:
 
     def close_episode(self, episode: Episode) -> None:
         """Close an episode that will not run to completion."""
+        self._retrying.note_ended(episode.trajectory_id)
         self._open_episodes.close(episode)
 
     # EnvironmentPort methods
 
     def start(self, action_id: ActionId, action: StartTrajectory) -> None:
         """Start an admitted trajectory's environment in the background."""
+        if action.trajectory_id in self._store:
+            self.note_admitted(self._store[action.trajectory_id])
         self._starts.start(action_id, action.trajectory_id)
 
     def prepare(self, action_id: ActionId, action: PrepareEnvironment) -> None:
@@ -227,6 +236,7 @@ class RealEnvironment:
         """Cancel a dropped trajectory's pending work and close its episode."""
         trajectory_id = action.trajectory_id
         self._starts.forget(trajectory_id)
+        self._retrying.note_ended(trajectory_id)
         self._actions.pop(trajectory_id, None)
         task = self._tasks.pop(trajectory_id, None)
         if task is not None:

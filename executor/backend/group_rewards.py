@@ -1,27 +1,31 @@
 """Calls the reward functions that score a whole group, and finds the answers that make such a call fail."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import compress
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from executor.backend.evidence import Caller, tick
 from executor.backend.outages import now_s
-from executor.backend.trials import Trials
+from executor.backend.trials import Trial, Trials
 from executor.tasks.environments.base import End
 from executor.tasks.environments.data_source import source_of
 from executor.tasks.environments.failures import ending_in, failure_of
 from executor.tasks.episodes import Episode
-from executor.tasks.outcomes import REWARD, TURN, Cause, Failure, Report, Scores
+from executor.tasks.outcomes import REWARD, Cause, Failure, Report, Scores
 from executor.tasks.prompts.chat import ChatTokens
 from executor.tasks.rewards.groups import Completion, GroupEnd, Reward
 from executor.tasks.tools.queueing import SlotWaits
+from libra.core.ids import SAMPLED_AGAIN
+
+_STAGE: Final = "group reward"
+"""The stage under which calls for a whole group count as evidence, apart from those for one response."""
 
 
 class _GroupInput(NamedTuple):
     end: GroupEnd
     completion: Completion
-    source: str
+    caller: Caller
 
 
 def group_input_of(episode: Episode, end: GroupEnd, own: float | None, tokens: ChatTokens) -> _GroupInput:
@@ -37,7 +41,8 @@ def group_input_of(episode: Episode, end: GroupEnd, own: float | None, tokens: C
     else:
         prompt = episode.tokens[: episode.turn_start] if end.task.messages else None
         completion = Completion.of(end.task, tokens.as_in_trl(token_ids, prompt), token_ids)
-    return _GroupInput(end, replace(completion, own=own), source_of(episode))
+    caller = Caller(source_of(episode), episode.group_id, episode.trajectory_id, episode.admitted)
+    return _GroupInput(end, replace(completion, own=own), caller)
 
 
 def reward_report(report: Report, reward: float) -> Report | Failure:
@@ -49,50 +54,104 @@ def reward_report(report: Report, reward: float) -> Report | Failure:
     return replace(report, reward=float(reward), scores=Scores(reward.parts, reward.metrics, reward.columns))
 
 
-async def score_group(reports: Sequence[Report], state: Mapping[str, Any], trials: Trials) -> list[Report]:
-    """Score a group's episodes together, and return their reports, each with a reward or a failure.
+@dataclass
+class GroupScoring:
+    """Scores a group's episodes together. If that keeps failing, it finds the answers that are to blame.
 
-    If the reward call keeps failing, each answer is scored separately, in a group made of copies of that answer. The
-    answers that still fail are to blame, and the others are scored without them.
+    Attributes:
+        state: TRL's `trainer_state`, for the reward functions.
+        is_wanted: Returns false once the group has been dropped.
+        can_resample: Whether the group can be sampled again for lack of evidence.
     """
-    source, results = reports[0].group_input.source, list[Report | Failure]()
 
-    async def attempt() -> Failure | None:
-        results[:] = await _call(reports, state)
-        return _first_failure(results)
+    trials: Trials
+    state: Mapping[str, Any]
+    is_wanted: Callable[[], bool]
+    can_resample: bool
 
-    failure = await attempt()
-    failure = failure and await trials.examine(failure, source, attempt)
-    if failure and failure.given_reward is None and failure.cause is not Cause.MACHINE:
-        results, failure = await _without_culprits(reports, state, failure)
-    if scored := [report for report, each in zip(reports, results, strict=True) if isinstance(each, Report)]:
-        trials.note_success(source, (TURN,), 0.0, partial(_failure_of_call, scored, state))
-    cause = failure.cause if failure else Cause.UNKNOWN
-    return [
-        each
-        if isinstance(each, Report)
-        else replace(report, group_input=None, failure=_blamed(report, each, cause))
-        for report, each in zip(reports, results, strict=True)
-    ]
+    async def score(self, reports: Sequence[Report]) -> list[Report]:
+        """Return the episodes' reports, each with a reward or a failure."""
+        call = await self._first_call(reports)
+        failure = await self._examine(call, may_defer=True)
+        if failure and failure.given_reward is None and failure.cause is not Cause.MACHINE:
+            results = await self._without_culprits(reports, call)
+        else:
+            results = await self._concluded(call, failure)
+        return [
+            each if isinstance(each, Report) else _failed(report, each)
+            for report, each in zip(reports, results, strict=True)
+        ]
+
+    async def _without_culprits(self, reports: Sequence[Report], whole: "_Call") -> list[Report | Failure]:
+        """Score each answer in a group of its own copies, and then the group without those that keep failing."""
+        alone = [await self._first_call([each] * len(reports)) for each in reports]
+        culprits: dict[int, Failure] = {}
+        while working := [n for n, call in enumerate(alone) if call.failure is None]:
+            # This call is also the evidence that the service works after the culprits' failures.
+            together = await self._first_call([reports[n] for n in working])
+            if failure := await self._examine(together, may_defer=False):
+                return [replace(failure, cause=Cause.MACHINE)] * len(reports)
+            for number, call in enumerate(alone):
+                if number not in culprits and (failure := await self._examine(call, may_defer=False)):
+                    culprits[number] = failure
+                    if failure.ending in SAMPLED_AGAIN:
+                        return [failure] * len(reports)
+            if len(working) + len(culprits) == len(reports):  # No retry has mended another answer.
+                scored = iter(together.results)
+                return [culprits.get(number) or next(scored) for number in range(len(reports))]
+        return await self._concluded(whole, whole.failure)
+
+    async def _concluded(self, call: "_Call", failure: Failure | None) -> list[Report | Failure]:
+        """Return a call's results, after waiting for the cause of its failure if that is still unknown."""
+        if failure and failure.cause is Cause.UNKNOWN:
+            failure = await self._examine(call, may_defer=False)
+        if failure is None:
+            return call.results
+        if failure.cause is Cause.MACHINE and failure.given_reward is None:
+            return [failure] * len(call.results)
+        return [
+            each if isinstance(each, Report) else replace(each, cause=failure.cause) for each in call.results
+        ]
+
+    async def _first_call(self, reports: Sequence[Report]) -> "_Call":
+        caller, began, call = reports[0].group_input.caller, tick(), _Call(reports, self.state)
+        self.trials.set_running(caller.source, caller.trajectory_id, True)
+        try:
+            failure = await call.make()
+        finally:
+            self.trials.set_running(caller.source, caller.trajectory_id, False)
+        if failure is None:
+            self.trials.service(caller.source, _STAGE).note_working(began)
+        elif failure.cause is Cause.UNKNOWN:
+            call.trial = Trial(self.trials, caller, failure, began, can_resample=self.can_resample)
+        return call
+
+    async def _examine(self, call: "_Call", *, may_defer: bool) -> Failure | None:
+        if call.failure and call.failure.cause is Cause.UNKNOWN and call.trial:
+            call.failure = await call.trial.run(call.make, self.is_wanted, may_defer=may_defer)
+        return call.failure
 
 
-def _blamed(report: Report, failure: Failure, cause: Cause) -> Failure:
+@dataclass
+class _Call:
+    """A call of the reward functions for some answers, with the results of its latest attempt."""
+
+    reports: Sequence[Report]
+    state: Mapping[str, Any]
+    results: list[Report | Failure] = field(default_factory=list)
+    failure: Failure | None = None
+    trial: Trial | None = None
+
+    async def make(self) -> Failure | None:
+        self.results = await _call(self.reports, self.state)
+        failures = (replace(each, stage=_STAGE) for each in self.results if isinstance(each, Failure))
+        self.failure = next(failures, None)
+        return self.failure
+
+
+def _failed(report: Report, failure: Failure) -> Report:
     limit = report.full or ("tokens" if report.cut_off_by else "")
-    return replace(failure, cause=cause, limit=str(limit))
-
-
-async def _without_culprits(
-    reports: Sequence[Report], state: Mapping[str, Any], failure: Failure
-) -> tuple[list[Report | Failure], Failure]:
-    """Rescore a group without the answers that fail by themselves. Return all results, and `failure` with a cause."""
-    alone = [await _failure_of_call([each] * len(reports), state) for each in reports]
-    working = [each for each, failed in zip(reports, alone, strict=True) if not failed]
-    if not working:
-        return [each or failure for each in alone], failure
-    scored = await _call(working, state)
-    cause = Cause.MACHINE if _first_failure(scored) else Cause.MODEL
-    remaining = iter(scored)
-    return [each or next(remaining) for each in alone], replace(failure, cause=cause)
+    return replace(report, group_input=None, failure=replace(failure, stage=REWARD, limit=str(limit)))
 
 
 async def _call(reports: Sequence[Report], state: Mapping[str, Any]) -> list[Report | Failure]:
@@ -114,11 +173,3 @@ async def _call(reports: Sequence[Report], state: Mapping[str, Any]) -> list[Rep
         return replace(found, group_input=None, scores=scores, waited_s=waits.seconds)
 
     return [await result_of(*pair) for pair in zip(reports, rewards, strict=True)]
-
-
-async def _failure_of_call(reports: Sequence[Report], state: Mapping[str, Any]) -> Failure | None:
-    return _first_failure(await _call(reports, state))
-
-
-def _first_failure(results: Sequence[Report | Failure]) -> Failure | None:
-    return next((each for each in results if isinstance(each, Failure)), None)

@@ -8,8 +8,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from executor.backend.group_rewards import score_group
-from executor.backend.outages import Outages
+from executor.backend.group_rewards import GroupScoring
 from executor.backend.trials import Trials
 from executor.storage.checkpoints import Progress
 from executor.tasks.environments.data_source import source_of
@@ -18,7 +17,7 @@ from executor.tasks.outcomes import Penalized, Report, Rewarded, decide
 from executor.tasks.rewards.groups import Schedule
 from libra.config.executor.overlong import OverlongConfig, has_masked_placeholder
 from libra.core import events as ev
-from libra.core.ids import GroupId
+from libra.core.ids import SAMPLED_AGAIN, GroupId
 from libra.core.ports import Emit
 
 
@@ -26,21 +25,19 @@ class Referee:
     """Decides whether each finished episode of one environment is rewarded, penalized or dropped.
 
     Args:
+        trials: The evidence from which the cause of each failure is found.
         lowest_rewards: The lowest reward that each data source has earned, if below 0. It is kept up to date.
         on_penalty: Called for each penalized episode.
-
-    Attributes:
-        trials: Retries failed episodes to find the cause of each failure.
     """
 
     def __init__(
         self,
-        outages: Outages,
+        trials: Trials,
         limit_reward: float | None,
         lowest_rewards: dict[str, float],
         on_penalty: Callable[[Penalized], None] = lambda outcome: None,
     ) -> None:
-        self.trials, self._group_trials = Trials(outages), Trials(outages)
+        self.trials = trials
         self._limit_reward, self._lowest_rewards, self._on_penalty = limit_reward, lowest_rewards, on_penalty
 
     def settle(self, episode: Episode, report: Report, lowest_reward: float | None = None) -> None:
@@ -52,17 +49,29 @@ class Referee:
         elif isinstance(episode.outcome, Rewarded) and episode.reward < self._lowest_rewards.get(source, 0.0):
             self._lowest_rewards[source] = episode.reward
 
-    async def final_reports(self, group: Sequence[Episode], state: Mapping[str, Any]) -> list[Report]:
-        """Return the episodes' reports after retrying unexplained failures and scoring the group. Sets no outcome.
+    async def final_reports(
+        self,
+        group: Sequence[Episode],
+        state: Mapping[str, Any],
+        is_wanted: Callable[[], bool],
+        *,
+        can_resample: bool = True,
+    ) -> list[Report]:
+        """Return the episodes' reports after examining their failures and scoring the group. Sets no outcome.
 
         Args:
             state: TRL's `trainer_state`, for the reward functions.
+            is_wanted: Returns false once the group has been dropped.
+            can_resample: Whether the group can be sampled again for lack of evidence.
         """
-        reports = [
-            await each.retry() if each.retry else each for episode in group if (each := episode.report)
-        ]
+        reports = [each.report for each in group if each.report]
+        for number, report in enumerate(reports):
+            reports[number] = report = await report.retry() if report.retry else report
+            if report.failure and report.failure.ending in SAMPLED_AGAIN and can_resample:
+                return [Report(failure=report.failure)] * len(reports)
         judged = [each for each in reports if each.group_input]
-        scored = iter(await score_group(judged, state, self._group_trials) if judged else ())
+        scoring = GroupScoring(self.trials, state, is_wanted, can_resample)
+        scored = iter(await scoring.score(judged) if judged else ())
         return [next(scored) if each.group_input else replace(each, waited_s=0.0) for each in reports]
 
     def settle_group(
@@ -113,7 +122,10 @@ class CompleteGroups:
 
     async def _settle(self, group_id: GroupId, members: Sequence[Episode]) -> None:
         waiting = [each for each in members if not each.outcome and each.trajectory_id in self._store]
-        reports = await self._referee.final_reports(waiting, self._schedule.state_at(self._progress.version))
+        state = self._schedule.state_at(self._progress.version)
+        reports = await self._referee.final_reports(
+            waiting, state, lambda: any(each.trajectory_id in self._store for each in waiting)
+        )
         self._referee.settle_group(waiting, reports, lowest_reward_of(members))
         self._scoring.discard(group_id)
         for each, report in zip(waiting, reports, strict=True):

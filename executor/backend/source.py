@@ -18,7 +18,8 @@ from libra.core.errors import UserError
 from libra.core.ids import REQUEUE_ID_STEP, ActionId, GroupId, PromptId, Supply, TrajectoryId
 from libra.core.ports import Emit
 from libra.core.streams import stream
-from libra.workloads.mix import Mixer, in_source
+from libra.workloads.mix import in_source
+from libra.workloads.mixer import Mixer
 from libra.workloads.shaping.prompt_columns import by_prompt, missing_column
 
 

@@ -6,12 +6,11 @@ Exceptions and bad return values come back as a `Failure`. A cancellation of the
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
+from itertools import zip_longest
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from executor.backend.group_rewards import group_input_of, reward_report
 from executor.backend.outages import now_s
-from executor.backend.trials import Trials
 from executor.engines.turns import TurnOutcome
 from executor.tasks.environments.base import (
     End,
@@ -22,14 +21,13 @@ from executor.tasks.environments.base import (
     ToolCall,
     call_tool,
 )
-from executor.tasks.environments.data_source import source_of
 from executor.tasks.environments.deadline import call_in_time
 from executor.tasks.environments.failures import UNREPEATABLE, at_limit, failure_of, is_quoted
 from executor.tasks.environments.faults import unparsed_text
 from executor.tasks.environments.lifetime import DeferredReset, OpenEpisodes, checked, reset_in_time
 from executor.tasks.environments.playback import Playback
-from executor.tasks.episodes import Episode, EpisodeStore, TokenSequence, Turn
-from executor.tasks.outcomes import REWARD, START, TURN, Cause, Failure, Report
+from executor.tasks.episodes import Episode, EpisodeStore, Turn
+from executor.tasks.outcomes import REWARD, START, TOOL, TURN, Cause, Failure, Report
 from executor.tasks.prompts.actions import ActionReader
 from executor.tasks.prompts.chat import ChatTokens
 from executor.tasks.prompts.oversized import is_oversized, least_tokens, texts_of
@@ -129,8 +127,14 @@ class Stepper:
             return TurnOutcome(NextStep.TOOL, action.name), action
         return TurnOutcome(NextStep.END if isinstance(action, End) else NextStep.UNKNOWN), action
 
-    async def follow(self, episode: Episode, action: Any) -> Result:
-        """Carry out the `action` from `step`: run its tool call, or compute the reward if the episode ends."""
+    async def follow(
+        self, episode: Episode, action: Any, on_result: Callable[[ToolResult], None] = lambda result: None
+    ) -> Result:
+        """Carry out the `action` from `step`: run its tool call, or compute the reward if the episode ends.
+
+        Args:
+            on_result: Called with the tool's result before the environment sees it.
+        """
         waited_s = 0.0
         if isinstance(action, ToolCall):
             name, began_s = action.name, now_s()
@@ -138,6 +142,7 @@ class Stepper:
                 result = await self._run_tool(episode, action)
             if isinstance(result, Failure):
                 return result
+            on_result(result)
             latency_s = now_s() - began_s
             # A user's tool may report time spent in its own queue.
             waited_s = min(max(waits.seconds, result.waited_s), latency_s)
@@ -153,21 +158,26 @@ class Stepper:
     async def replay(self, episode: Episode, twin: Episode) -> tuple[Result, bool]:
         """Start `twin`, a new episode of the same task, and replay the turns of `episode` in it without the model.
 
+        A tool call whose error the model saw is not made again.
+
         Returns:
-            The last turn's result (a next turn, report or failure), and whether `twin` began with the same prompt.
+            The last turn's result (a next turn, report or failure), and whether `twin` took the same course: it
+            began with the same prompt, and its tool calls had the same statuses.
         """
         self.open(twin)
         if failure := await self.launch(twin):
             return failure, True
         is_same = twin.tokens == episode.tokens[: episode.turns[0].start]
         twin.sequence, twin.turn_start, twin.turns = episode.sequence, episode.turn_start, episode.turns
-        for turn in episode.turns[:-1]:
-            action = self._step(twin, turn)
+        for number, turn in enumerate(episode.turns[:-1]):
+            action = _unless_failed(self._step(twin, turn), episode, number)
             result = await self._run_tool(twin, action) if isinstance(action, ToolCall) else action
             seen = self._seen(twin, result) if isinstance(result, ToolResult) else result
             if not isinstance(seen, Observation):
                 return seen if isinstance(seen, Failure) else UNREPEATABLE, is_same
-        return await self.follow(twin, self._step(twin, episode.turns[-1])), is_same
+        last = _unless_failed(self._step(twin, episode.turns[-1]), episode, len(episode.turns) - 1)
+        outcome = await self.follow(twin, last)
+        return outcome, is_same and _has_same_results(twin, episode)
 
     async def score(self, episode: Episode, end: End, waited_s: float = 0.0) -> Report | Failure:
         """Compute the episode's reward, except for any part that needs its whole group."""
@@ -239,8 +249,8 @@ class Stepper:
             waited_s = float(result.waited_s) if result.waited_s > 0 else 0.0
             result = replace(result, status=ToolStatus(result.status), waited_s=waited_s)
         except BaseException as error:
-            return self.failure(episode, error, _tool_stage(call.name))
-        episode.tools.add(call.name)
+            return self.failure(episode, error, tool_stage(call.name))
+        episode.tool_results.append(result if result.error else replace(result, payload="", parts=()))
         return result
 
     def _seen(self, episode: Episode, result: ToolResult) -> Observation | End | Failure:
@@ -279,8 +289,29 @@ class Stepper:
         )
 
 
-def _tool_stage(name: str) -> str:
-    return f"tool {name}"
+def tool_stage(name: str) -> str:
+    """Return the `Failure.stage` of a tool's calls."""
+    return f"{TOOL}{name}"
+
+
+def _unless_failed(action: StepOutcome | Failure, episode: Episode, number: int) -> StepOutcome | Failure:
+    """Return a replay's action, or one that repeats the error which the episode's call of that turn got."""
+    earlier = episode.tool_results[number] if number < len(episode.tool_results) else None
+    if not isinstance(action, ToolCall) or earlier is None or earlier.error is None:
+        return action
+
+    async def repeat() -> ToolResult:
+        return earlier
+
+    return ToolCall(action.name, repeat)
+
+
+def _has_same_results(twin: Episode, episode: Episode) -> bool:
+    """Return whether a replay's tool calls had the original's statuses. Any further call must have had no error."""
+    return all(
+        replayed is None or (replayed.error is None if earlier is None else replayed.status is earlier.status)
+        for replayed, earlier in zip_longest(twin.tool_results, episode.tool_results)
+    )
 
 
 def _checked_outcome(value: Any) -> StepOutcome:
@@ -297,112 +328,3 @@ def _checked_outcome(value: Any) -> StepOutcome:
             raise CallFailed("a ToolCall's call must be a function; pass it without calling it")
         return ToolCall(name.encode(errors="replace").decode(), outcome.call)
     return outcome
-
-
-class Retrying:
-    """Runs episodes, and retries each failure of unknown cause to rule out a transient fault or an outage.
-
-    A retry never reuses the failed episode's state, which may be half changed or closed. It plays the same turns
-    in a *twin*: a new episode with the same task and seed.
-    """
-
-    def __init__(self, stepper: Stepper, trials: Trials) -> None:
-        self._stepper, self._trials, self._open = stepper, trials, stepper.open_episodes
-
-    async def launch(self, episode: Episode) -> Failure | None:
-        """Start an opened episode, with retries. Return the failure if it still cannot start."""
-        source = source_of(episode)
-        if failure := await self._stepper.launch(episode):
-            await self._open.vacate(episode)
-            return await self._trials.examine(failure, source, partial(self._start_again, episode))
-        self._trials.note_success(source, (START,), 0.0, partial(self._try_start, _twin_of(episode)))
-        return None
-
-    async def follow(self, episode: Episode, action: object, *, has_ended: bool) -> NextTurn | Report:
-        """Run the tool call or reward that follows an episode's latest turn, and replay the episode if that fails.
-
-        Args:
-            has_ended: Whether the controller has been told that no turn follows.
-        """
-        result = await self._stepper.follow(episode, action)
-        if isinstance(result, Failure):
-            result = await self._examine(episode, result, has_ended)
-        if isinstance(result, Report) and result.failure is None:
-            own = result.group_input.completion.own or 0.0 if result.group_input else result.reward
-            replay = partial(self._try_turns, replace(episode, report=result))
-            stages = TURN, *map(_tool_stage, episode.tools)
-            self._trials.note_success(source_of(episode), stages, own, replay)
-        return result
-
-    async def _examine(self, episode: Episode, failure: Failure, has_ended: bool) -> NextTurn | Report:
-        report = self._stepper.report(episode)
-        if failure.cause is Cause.UNKNOWN:
-            await self._open.vacate(episode)
-        retry = partial(self._play_again, episode, has_ended)
-        result = await self._trials.examine(failure, source_of(episode), retry)
-        if not isinstance(result, Failure):
-            return result
-        report = replace(report, failure=result)
-        if result.cause is not Cause.UNKNOWN:
-            return report
-        return replace(report, retry=partial(self._examine_later, replace(episode, report=report), report))
-
-    async def _examine_later(self, episode: Episode, report: Report) -> Report:
-        """Retry a failure of unknown cause, if another episode has since succeeded and can serve as a comparison."""
-        assert report.failure is not None
-        if not self._trials.has_controls(source_of(episode), report.failure.stage):
-            return report
-        try:
-            result = await self._examine(episode, report.failure, has_ended=True)
-        finally:
-            self._open.close(episode)
-        assert isinstance(result, Report)
-        return result
-
-    async def _start_again(self, episode: Episode) -> Failure | None:
-        if episode.trajectory_id not in self._stepper.store:
-            return None
-        twin = _twin_of(episode)
-        try:
-            self._stepper.open(twin)
-            if failure := await self._stepper.launch(twin):
-                return failure
-            self._open.hand_over(twin, episode)
-        finally:
-            await self._open.vacate(twin)
-        for name in ("state", "sequence", "turn_start", "settings", "num_agent_retries"):
-            setattr(episode, name, getattr(twin, name))
-        return None
-
-    async def _play_again(self, episode: Episode, has_ended: bool) -> Result:
-        twin = _twin_of(episode)
-        try:
-            result, is_same = await self._stepper.replay(episode, twin)
-            if isinstance(result, Failure):
-                return result
-            if not is_same or (has_ended and isinstance(result, NextTurn)):
-                return UNREPEATABLE
-            self._open.hand_over(twin, episode)
-            episode.state = twin.state
-            return result
-        finally:
-            await self._open.vacate(twin)
-
-    async def _try_start(self, episode: Episode) -> Failure | None:
-        twin = _twin_of(episode)
-        try:
-            self._stepper.open(twin)
-            return await self._stepper.launch(twin)
-        finally:
-            await self._open.vacate(twin)
-
-    async def _try_turns(self, episode: Episode) -> Result:
-        twin = _twin_of(episode)
-        try:
-            return (await self._stepper.replay(episode, twin))[0]
-        finally:
-            await self._open.vacate(twin)
-
-
-def _twin_of(episode: Episode) -> Episode:
-    return replace(episode, state=None, sequence=TokenSequence(), turns=[], turn_start=0)

@@ -134,7 +134,8 @@ class RealTrainer:
 
     Args:
         publish: Makes the current weights loadable by engines, or raises `UserError`.
-        max_empty_batches: Start no further step after this many in a row had no learning signal.
+        max_empty_batches: Start no further step after this many in a row had no learning signal. None
+            follows the evidence.
         before_step: Waits until a colocated trainer's GPUs are free.
         turn: A lock that blocks weight transfers during each step.
         resizer: None if the trainer's parallel layout is fixed.
@@ -154,7 +155,7 @@ class RealTrainer:
         hooks: TrainerHooks,
         publish: Callable[[int], Awaitable[None]],
         *,
-        max_empty_batches: int,
+        max_empty_batches: int | None,
         before_step: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
         temperature: float = 1.0,
         turn: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
@@ -291,7 +292,8 @@ class RealTrainer:
             result = await self._trainer.step(batch, version)
         self.empty_batches.add(
             episodes,
-            has_equal_rewards=result.num_zero_variance_groups >= len(group_ids),
+            len(group_ids),
+            result.num_zero_variance_groups,
             all_masked=min(masked, default=1) == 1,
         )
         if self.empty_batches.error:

@@ -1,163 +1,312 @@
-"""Determines whether an episode failed because of a transient fault, a service outage or the model's answer.
+"""Decides whether an episode failed by chance, in an outage, or because of the model's answer.
 
-Two replays decide, and neither uses an inference engine. First, episodes that worked earlier are replayed as
-controls. If a control fails, a service is down, and the failed episode waits. Then the failed episode is replayed.
-It continues if the replay works. Otherwise the model is the cause, except for a failed start or a declared error.
+The evidence is live: the calls of other episodes, and the retries of the failed one. A failure is the model's only
+if it recurs while the service works, more often than chance explains. If no other episode is left to show that, the
+group is sampled again, which brings fresh calls. docs/reference/rewards.md gives the rules.
 """
 
 import asyncio
-import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
 from dataclasses import replace
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final
 
-from executor.backend.outages import Outages, now_s
-from executor.tasks.environments.faults import DECLARED, INFRASTRUCTURE, STALLED
-from executor.tasks.outcomes import START, TURN, Cause, Failure
-from libra.core.ids import Ending
+from executor.backend.evidence import NEARLY_ALL, Caller, ErrorKey, Service, Span, error_key, tick
+from executor.backend.outages import Outages, Wait, now_s
+from executor.backend.tool_evidence import Tool, ToolUse
+from executor.tasks.environments.faults import DECLARED, INFRASTRUCTURE
+from executor.tasks.outcomes import START, TOOL, UNDECIDED, Cause, Failure, Report
+from libra.core.ids import Ending, GroupId, TrajectoryId
 
-Replay: TypeAlias = Callable[[], Awaitable[object]]
-"""Plays an episode again without a model. It returns a `Failure` if that fails."""
-
+_CHANCE: Final = 1e-4
+"""The probability below which a round of failed retries is not put down to chance."""
+_MIN_RETRIES: Final = 7
+"""The retries of a round if they are quick, since a service can turn unreliable before that is measured."""
+_QUICK_S: Final = 10.0
 _DOUBT_FRACTION: Final = 0.4
-"""The part of the outage limit for which a failure that looks like an outage is retried without proof of one.
-The episodes that still work may simply not need the service that is down.
-"""
-_FIRST_ANSWER_S: Final = 5.0
-"""How long any other failure is retried while no episode has worked yet."""
-_MAX_MOVES: Final = 2
+"""The part of the outage limit for which a likely outage is awaited before any group is given up."""
+_SHORT_DOUBT_S: Final = 5.0
+_LIKELY_EPISODES: Final = 4
+"""The number of episodes with one error in a row that makes an outage likely."""
+_NUM_SCOUTS: Final = 3
+"""The number of groups whose fresh calls confirm an outage."""
+_MAX_DELAY_S: Final = 8.0
+_MAX_MOVES: Final = 8
+_MAX_TOOLS: Final = 256
 _MAX_SHOWN: Final = 8
 
 
-class _Example(NamedTuple):
-    reward: float
-    replay: Replay
+class Trials:
+    """The evidence about one environment's services, and the episodes that can still add to it.
 
-
-class _Controls:
-    """Two recent episodes that succeeded at one stage, such as a tool call, and are replayed to test for an outage.
-
-    They have the lowest and the highest reward, because a judge may be called only for right or for wrong answers.
+    Args:
+        version: Returns the number of train steps so far.
     """
 
-    def __init__(self, first: _Example) -> None:
-        self._lowest = self._highest = first
-        self._lock = asyncio.Lock()
-        self._num_begun = self._num_ended = 0
-        self._failure: Failure | None = None
+    def __init__(self, outages: Outages, version: Callable[[], int] = int) -> None:
+        self.outages, self.version = outages, version
+        self._num_in_outages = Counter[GroupId]()
+        self._services = defaultdict[tuple[str, str], Service](Service)
+        self._tools: dict[tuple[str, str], Tool] = {}
+        self._running = defaultdict[str, set[TrajectoryId]](set)
+        self._shown: set[ErrorKey] = set()
 
-    def add(self, example: _Example) -> None:
-        if example.reward <= self._lowest.reward:
-            self._lowest = example
-        if example.reward >= self._highest.reward:
-            self._highest = example
+    def service(self, source: str, stage: str) -> Service:
+        """Return the evidence about a stage of a data source's episodes."""
+        return self.tool(source, stage) if stage.startswith(TOOL) else self._services[source, stage]
 
-    async def failure_now(self) -> Failure | None:
-        """Replay the known-good episodes afresh, and return any failure. Concurrent callers share replays."""
-        num_earlier = self._num_begun
-        async with self._lock:
-            if self._num_ended <= num_earlier:
-                self._num_begun, found = self._num_begun + 1, None
-                for example in dict.fromkeys((self._highest, self._lowest)):
-                    if (
-                        isinstance(result := await example.replay(), Failure)
-                        and result.cause is Cause.UNKNOWN
-                    ):
-                        found = result
-                        break
-                self._num_ended, self._failure = self._num_begun, found
-            return self._failure
+    def tool(self, source: str, stage: str) -> Tool:
+        """Return the evidence about a tool. The longest unused is forgotten, since a model can make up names."""
+        tool = self._tools[source, stage] = self._tools.pop((source, stage), None) or Tool()
+        if len(self._tools) > _MAX_TOOLS:
+            del self._tools[next(iter(self._tools))]
+        return tool
 
+    def set_running(self, source: str, trajectory_id: TrajectoryId, is_running: bool) -> None:
+        """Record whether an episode is on its way to further fresh calls."""
+        (self._running[source].add if is_running else self._running[source].discard)(trajectory_id)
 
-class Trials:
-    """Retries one environment's failed episodes, to tell transient faults and outages from the model's errors."""
+    def num_running(self, source: str) -> int:
+        """Return the number of a data source's episodes that are on their way to further fresh calls."""
+        return len(self._running[source])
 
-    def __init__(self, outages: Outages) -> None:
-        self.outages = outages
-        self._controls: dict[tuple[str, str], _Controls] = {}
-        self._first_failed_s: dict[tuple[str, str], float] = {}
-        self._shown: set[tuple[str, ...]] = set()
+    @contextmanager
+    def waiting(self, failure: Failure) -> Generator[Wait]:
+        """Print an error the first time that it occurs, and register the episode as waiting during the block."""
+        if (key := error_key(failure)) not in self._shown and len(self._shown) < _MAX_SHOWN:
+            self._shown.add(key)
+            what = "a tool failed" if failure.is_shown else "an episode failed, and is tried again"
+            self.outages.say(f"warning: {what}: {failure.message}\n{failure.traceback}".rstrip())
+        with self.outages.waiting(failure) as wait:
+            yield wait
 
-    def note_success(self, source: str, stages: Iterable[str], reward: float, replay: Replay) -> None:
-        """Remember a successful episode, whose `replay` can later test whether its `stages` (such as tools) work."""
-        example = _Example(reward, replay)
-        for stage in stages:
-            if (source, stage) in self._controls:
-                self._controls[source, stage].add(example)
-            else:
-                self._controls[source, stage] = _Controls(example)
+    async def judge_tool_error(
+        self, tool: Tool, use: ToolUse, is_wanted: Callable[[], bool]
+    ) -> Failure | None:
+        """Wait until it is known whether a tool was down during a failed call. If so, return the episode's failure.
 
-    async def examine[T](
-        self, failure: Failure, source: str, retry: Callable[[], Awaitable[T | Failure]]
-    ) -> T | Failure:
-        """Retry a failed episode, waiting out any outage. Return the retry's result, or the failure with its cause.
-
-        The cause can stay unknown if no episode of the data source `source` has worked yet.
+        Only fresh calls can show that a tool is back, so one waiting group after another is sampled again.
 
         Raises:
-            OutageError: If a service stays down.
+            OutageError: If the tool stays down.
         """
-        outages, num_moves = self.outages, 0
-        with outages.waiting(failure) as wait:
-            while failure.cause is Cause.UNKNOWN:
-                self._show_first(failure)
-                controls = self._controls_for(source, failure.stage)
-                if controls and (down := await controls.failure_now()):
-                    outages.note_down(wait, down, blocks_starts=True)
-                    await outages.pause(wait, down)
-                    continue
-                if controls and wait.down_s is not None:
-                    outages.note_up(wait)
-                    wait.began_s = now_s()
-                if not isinstance(result := await retry(), Failure):
-                    return result
-                has_moved, failure = result.stage != failure.stage and num_moves < _MAX_MOVES, result
-                num_moves += has_moved
-                if (
-                    has_moved
-                    or failure.cause is not Cause.UNKNOWN
-                    or self._controls_for(source, failure.stage) is not controls
-                ):
-                    continue
-                if controls:
-                    if failure.kind != INFRASTRUCTURE or now_s() - wait.began_s >= self._doubt_s:
-                        return _with_cause(failure, Cause.MODEL)
-                elif failure.kind == INFRASTRUCTURE:  # Another episode may yet show that the service works.
-                    outages.note_down(wait, failure, blocks_starts=False)
-                elif self._has_waited_for_first(source, failure):
-                    return _with_cause(failure, Cause.UNKNOWN)
-                await outages.pause(wait, failure)
-        return failure
+        assert use.failure is not None
+        failure, caller = use.failure, use.caller
+        with self.waiting(failure) as wait:
+            while tool.decide(use) is None and is_wanted():
+                streak, looks_down = tool.streak, tool.looks_down(use)
+                self._stop_if_down(tool, caller, failure, is_live=streak is use.streak)
+                if not self.num_running(caller.source):
+                    given_up = tool.given_up_before(caller, self.version())
+                    was_up = given_up is not None and streak.after > given_up
+                    if not looks_down and (was_up or tool.is_usual(use.error)):
+                        tool.settle(use, was_down=False)
+                        break
+                    if wait.waited_s >= self.short_doubt_s and now_s() >= streak.next_scout_s:
+                        streak.next_scout_s = now_s() + min(_MAX_DELAY_S, self.doubt_s)
+                        is_own = streak.groups == {caller.group_id} and failure.kind != INFRASTRUCTURE
+                        has_lasted = given_up is not None and now_s() - streak.began_s >= self.doubt_s
+                        return self.give_up(tool, failure, drops=is_own and has_lasted)
+                await wait.pause(is_likely_outage=looks_down)
+        return self.after_tool_outage(tool, use) if use.was_down else None
 
-    def has_controls(self, source: str, stage: str) -> bool:
-        """Return whether the data source has a successful episode to replay as a control for a failed `stage`."""
-        return self._controls_for(source, stage) is not None
+    def after_tool_outage(self, tool: Tool, use: ToolUse) -> Failure | None:
+        """Return the failure of an episode whose call met an outage, or None if its own group caused the errors."""
+        assert use.failure is not None
+        group_id = use.caller.group_id
+        if self._num_in_outages[group_id] and tool.groups_around(use) == {group_id}:
+            return None
+        self._num_in_outages[group_id] += 1
+        # A limit on the repeats lets `max_failure_rate` stop a run whose tool only ever works for a moment.
+        return _given_up(use.failure, drops=self._num_in_outages[group_id] > _NUM_SCOUTS)
+
+    def _stop_if_down(self, tool: Tool, caller: Caller, failure: Failure, *, is_live: bool) -> None:
+        streak = tool.streak
+        is_confirmed = len(streak.groups) > 1 or failure.kind == INFRASTRUCTURE
+        if is_live and is_confirmed and streak.scouts and caller.started > streak.scouts[-1]:
+            self.outages.require_not_over(failure, streak.began_s)
+
+    def give_up(self, service: Service, failure: Failure, *, drops: bool) -> Failure:
+        """Return the failure with which a group is sampled again, or else dropped, so that fresh calls follow."""
+        service.note_given_up(self.version())
+        return _given_up(failure, drops=drops)
 
     @property
-    def _doubt_s(self) -> float:
+    def doubt_s(self) -> float:
+        """How long a likely outage is awaited before any group is given up."""
         return _DOUBT_FRACTION * self.outages.limit_s
 
-    def _controls_for(self, source: str, stage: str) -> _Controls | None:
-        """Return the data source's episodes that succeeded at `stage`, falling back to any completed episodes."""
-        return self._controls.get((source, stage)) or self._controls.get((source, TURN))
-
-    def _has_waited_for_first(self, source: str, failure: Failure) -> bool:
-        """Return whether to stop retrying a failure at a stage where no episode has succeeded yet."""
-        waited_s = now_s() - self._first_failed_s.setdefault((source, failure.stage), now_s())
-        may_be_outage = failure.kind in (DECLARED, STALLED, Ending.TIME)
-        return waited_s >= min(self._doubt_s, math.inf if may_be_outage else _FIRST_ANSWER_S)
-
-    def _show_first(self, failure: Failure) -> None:
-        """Print the first failure of each kind, and the first traceback of each place that raises."""
-        frames = [line for line in failure.traceback.splitlines() if line.startswith("  File ")]
-        if (key := (failure.kind, *frames)) not in self._shown and len(self._shown) < _MAX_SHOWN:
-            self._shown.add(key)
-            first = f"warning: an episode failed, and is tried again: {failure.message}"
-            self.outages.say(f"{first}\n{failure.traceback}".rstrip())
+    @property
+    def short_doubt_s(self) -> float:
+        """How long any other failure waits for evidence."""
+        return min(_SHORT_DOUBT_S, self.doubt_s)
 
 
-def _with_cause(failure: Failure, cause: Cause) -> Failure:
-    """Return `failure` with `cause`. Failed starts and errors that the environment declares count as `MACHINE`."""
-    return replace(
-        failure, cause=Cause.MACHINE if failure.stage == START or failure.kind == DECLARED else cause
-    )
+def _given_up(failure: Failure, *, drops: bool) -> Failure:
+    if drops:
+        return replace(failure, cause=Cause.MACHINE, given_reward=None)
+    return Failure(failure.message, UNDECIDED, cause=Cause.MACHINE, ending=Ending.INTERRUPTED)
+
+
+class Trial:
+    """The retries of one failed episode, or of one failed call for a group.
+
+    Args:
+        began: The tick at which the failed call began.
+        can_resample: Whether a group can be sampled again for lack of evidence.
+    """
+
+    def __init__(
+        self, trials: Trials, caller: Caller, failure: Failure, began: int, *, can_resample: bool = True
+    ) -> None:
+        self._trials, self._caller, self._can_resample = trials, caller, can_resample
+        self._errors: set[ErrorKey] = set()
+        self._num_moves, self._first_s = 0, now_s()
+        self._begin(failure, began)
+
+    def _begin(self, failure: Failure, began: int) -> None:
+        """Start to examine the stage at which the episode has failed."""
+        self._failure, self._failed = failure, Span(began, tick())
+        self._errors.add(error_key(failure))
+        service = self._service = self._trials.service(self._caller.source, failure.stage)
+        service.note_failed(self._caller, failure, now_s(), self._trials.version())
+        self._streak, self._num_before = service.streak, (service.num_worked, service.num_failed)
+        self._num_rounds = self._num_retries = self._num_in_round = 0
+        self._round_s = self._delay_s = 0.0
+
+    async def run[T](
+        self, retry: Callable[[], Awaitable[T | Failure]], is_wanted: Callable[[], bool], *, may_defer: bool
+    ) -> T | Failure:
+        """Retry until that works or the cause is known. Return the retry's result, or the failure with its cause.
+
+        Args:
+            is_wanted: Returns false once the episode has been dropped.
+            may_defer: Whether to return an unknown cause if evidence is slow to come. The episode can then free its
+                place for others, and `run` continues later.
+
+        Raises:
+            OutageError: If the service stays down.
+        """
+        with self._trials.waiting(self._failure) as wait:
+            while is_wanted():
+                if verdict := await self._until_retry(wait, may_defer):
+                    return verdict
+                was_up, began, began_s = self._is_up(), tick(), now_s()
+                if not isinstance(result := await retry(), Failure):
+                    self._service.note_working(began, reward_level(result), self._errors)
+                    return result
+                if result.cause is not Cause.UNKNOWN:
+                    return result
+                wait.message = result.message
+                if result.stage == self._failure.stage:
+                    if verdict := self._count(result, began, now_s() - began_s, was_up):
+                        return verdict
+                elif (moves := self._num_moves + 1) > _MAX_MOVES:
+                    return _given_up(result, drops=True)
+                else:
+                    self._num_moves = moves
+                    self._begin(result, began)
+        return _given_up(self._failure, drops=True)
+
+    def _count(self, failure: Failure, began: int, took_s: float, was_up: bool) -> Failure | None:
+        """Count a failed retry, and return the failure with its cause once chance is ruled out."""
+        service, self._failure = self._service, failure
+        self._errors.add(error_key(failure))
+        self._num_retries, self._round_s = self._num_retries + 1, self._round_s + took_s
+        self._num_in_round = self._num_in_round + 1 if was_up else 0
+        is_transient = service.is_transient(self._errors)
+        if was_up:
+            self._delay_s = min(0.01 * 2 ** min(self._num_in_round, 8), 1.0)
+        else:
+            longest_s = _MAX_DELAY_S * (1 if self._is_likely_outage() else 4)
+            self._delay_s = min(max(0.1, self._delay_s * (1.5 if is_transient else 3)), longest_s)
+        is_enough = (self._num_in_round if is_transient else self._num_retries) >= _MIN_RETRIES
+        if not (was_up and (is_enough or self._round_s >= _QUICK_S)):
+            return None
+        if service.chance_of(self._errors) ** (self._num_in_round + 1) > _CHANCE:
+            return None
+        is_models = failure.stage != START and failure.kind != DECLARED
+        if is_models and is_transient and not self._num_rounds:
+            # Chance may have caused the first failure, and an outage the others. So it takes a second round.
+            self._failed, self._num_rounds, self._num_in_round, self._round_s = Span(began, tick()), 1, 0, 0.0
+            return None
+        key = error_key(failure)
+        service.proven[key] = max(service.proven[key], len(self._streak.episodes.get(key, ())), 1)
+        return replace(failure, cause=Cause.MODEL if is_models else Cause.MACHINE)
+
+    def _is_up(self) -> bool:
+        """Return whether the evidence says that the service has worked since the failure."""
+        service, streak, trials = self._service, self._service.streak, self._trials
+        num_worked, num_failed = self._num_before
+        if service.num_failed - num_failed > NEARLY_ALL * max(1, service.num_worked - num_worked):
+            return self._is_known()
+        if service.has_worked_since(self._failed):
+            return True
+        if self._expects_calls() or len(streak.new_groups) >= _NUM_SCOUTS:
+            return False
+        # Two outages will hardly both begin with the last calls of one train step.
+        again = service.given_up_before(self._caller, trials.version())
+        return self._is_known() or (again is not None and service.has_worked_since(Span(again, again)))
+
+    def _is_known(self) -> bool:
+        """Return whether only answers have caused this error so far, and about as many in a row as now."""
+        service, key = self._service, error_key(self._failure)
+        if self._expects_calls() or service.is_transient(self._errors):
+            return False
+        return max(1, len(service.streak.episodes.get(key, ()))) <= 2 * service.proven[key]
+
+    def _expects_calls(self) -> bool:
+        return self._failure.stage != START and self._trials.num_running(self._caller.source) > 0
+
+    def _is_likely_outage(self) -> bool:
+        num_episodes = len(self._service.streak.episodes.get(error_key(self._failure), ()))
+        return (
+            self._failure.kind in (INFRASTRUCTURE, DECLARED)
+            or num_episodes >= _LIKELY_EPISODES
+            or self._service.is_transient(self._errors)
+        )
+
+    async def _until_retry(self, wait: Wait, may_defer: bool) -> Failure | None:
+        """Wait for the next retry. If no evidence can be expected, return how the episode ends instead."""
+        if self._is_up() or not self._num_retries:
+            await asyncio.sleep(self._delay_s if self._num_in_round else 0)
+            return None
+        due_s = now_s() + self._delay_s
+        while not self._is_up():
+            if verdict := self._without_evidence(may_defer):
+                return verdict
+            if now_s() >= due_s:
+                break
+            await wait.pause(is_likely_outage=self._is_likely_outage(), at_most_s=due_s - now_s())
+        return None
+
+    def _without_evidence(self, may_defer: bool) -> Failure | None:
+        trials, caller, failure, streak = self._trials, self._caller, self._failure, self._service.streak
+        waited_s, limit_s = now_s() - self._first_s, trials.outages.limit_of(failure)
+        is_silent = streak is self._streak  # No call has worked since the failure.
+        is_scout = bool(streak.scouts) and caller.started > streak.scouts[0]
+        is_widespread = len(streak.groups) > 1 or failure.kind == INFRASTRUCTURE
+        is_down = is_silent and (
+            len(streak.new_groups) >= _NUM_SCOUTS or (is_widespread and (is_scout or not self._can_resample))
+        )
+        if is_down and NEARLY_ALL * trials.num_running(caller.source) <= sum(
+            map(len, streak.episodes.values())
+        ):
+            trials.outages.require_not_over(failure, streak.began_s)
+            return None
+        drops = self._service.given_up_before(caller, trials.version()) is not None or not self._can_resample
+        doubt_s = trials.doubt_s if drops or self._is_likely_outage() else trials.short_doubt_s
+        is_due = waited_s >= doubt_s and not self._expects_calls()
+        if may_defer:
+            return failure if is_due or waited_s >= limit_s else None
+        if is_due and (len(streak.scouts) < _NUM_SCOUTS or waited_s >= limit_s):
+            return trials.give_up(self._service, failure, drops=drops)
+        return None
+
+
+def reward_level(result: object) -> float | None:
+    """Return the reward that a working call gave, or None if it gave none."""
+    if not isinstance(result, Report):
+        return None
+    return result.group_input.completion.own if result.group_input else result.reward

@@ -17,6 +17,7 @@ from typing import Final
 from executor.backend.environment import RealEnvironment
 from executor.backend.outages import Outages
 from executor.backend.referee import Referee, lowest_reward_of
+from executor.backend.trials import Trials
 from executor.engines.attempts import Attempts
 from executor.engines.http.client import EngineClient
 from executor.engines.replica import RealReplica
@@ -27,7 +28,7 @@ from executor.storage.checkpoints import Progress
 from executor.tasks.environments.lifetime import OpenEpisodes
 from executor.tasks.environments.mixed import parts_of, source_at
 from executor.tasks.episodes import Episode, EpisodeStore
-from executor.tasks.outcomes import Cause, Dropped
+from executor.tasks.outcomes import Dropped
 from executor.tasks.prompts.chat import ChatTokens
 from executor.tasks.rewards.groups import Schedule
 from libra.config.executor.block import ExecutorConfig
@@ -63,7 +64,8 @@ class EpisodePlayer:
     ) -> None:
         self.lowest_reward: Callable[[], float] = float
         """Returns the lowest reward known from outside the evaluation, and at most 0."""
-        self._referee = Referee(outages, config.limit_reward, {})
+        self._num_settled = 0
+        self._referee = Referee(Trials(outages, lambda: self._num_settled), config.limit_reward, {})
         self._runner = TurnRunner(config.engines)
         self._open_episodes = open_episodes
         self._slots: asyncio.Semaphore | None = None
@@ -88,6 +90,7 @@ class EpisodePlayer:
         episode, port = self._new(index)
         try:
             port.open(episode)
+            port.note_admitted(episode)
             await port.bring_up(episode)
             await self._play(episode, port, client, attempts)
         finally:
@@ -121,11 +124,15 @@ class EpisodePlayer:
         state = self.schedule.state_at(version)
         async with asyncio.TaskGroup() as scoring:
             tasks = [
-                scoring.create_task(self._referee.final_reports(each, state)) for each in groups.values()
+                scoring.create_task(
+                    self._referee.final_reports(each, state, lambda: True, can_resample=False)
+                )
+                for each in groups.values()
             ]
         waiting = [episode for group in groups.values() for episode in group]
         reports = [report for task in tasks for report in task.result()]
         self._referee.settle_group(waiting, reports, min(self.lowest_reward(), lowest_reward_of(episodes)))
+        self._num_settled += 1
 
     def check_prompts(self) -> None:
         """Raise UserError if every evaluation prompt fills the context window.
@@ -354,7 +361,7 @@ class Evaluator:
             index = await evaluation.waiting.get()
             try:
                 episode = await self._player.play(index, replica.client, replica.attempts)
-                evaluation.failures[index] += bool(episode.error)
+                evaluation.failures[index] += bool(episode.error) and not episode.is_undecided
                 if not episode.error or evaluation.failures[index] >= _MAX_TRIES:
                     # If this task is cancelled while scoring, another task reruns the last episode.
                     if len(played) + 1 == self._player.num_episodes:
@@ -392,4 +399,4 @@ class Evaluator:
 def _measures_nothing(episode: Episode) -> bool:
     """Return whether an episode says nothing about the model: its prompt was too long, or infrastructure failed."""
     outcome = episode.outcome
-    return outcome is None or (isinstance(outcome, Dropped) and outcome.cause is Cause.MACHINE)
+    return outcome is None or isinstance(outcome, Dropped)

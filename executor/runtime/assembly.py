@@ -15,6 +15,7 @@ from executor.backend.referee import Referee
 from executor.backend.saving import Saver
 from executor.backend.source import MixOrder, TaskOrder, TaskSource, task_columns
 from executor.backend.trainer import RealTrainer, TrainerHooks
+from executor.backend.trials import Trials
 from executor.backend.weights import PublishedWeights
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
@@ -213,7 +214,10 @@ class Assembly:
             step_timeout_s=config.step_timeout_s,
             slots=asyncio.Semaphore(limits.max_live) if limits else None,
             referee=Referee(
-                self._outages, config.limit_reward, progress.lowest_rewards, self.monitors.tally.on_penalty
+                Trials(self._outages, lambda: progress.version),
+                config.limit_reward,
+                progress.lowest_rewards,
+                self.monitors.tally.on_penalty,
             ),
             schedule=self._schedule,
             overlong=config.overlong,
@@ -318,7 +322,7 @@ class Assembly:
         plan, experiment, monitors = self._plan, self._experiment, self.monitors
         source = TaskSource(
             plan.environment.tasks,
-            _task_order(plan, self.controller.view, self._folder.progress),
+            _task_order(plan, self.controller.view, self._folder.progress, self.status.say),
             experiment.n_samples,
             self.store,
             self._folder.progress,
@@ -447,7 +451,9 @@ def _restore_policies(
     return content
 
 
-def _task_order(plan: RunPlan, view: ClusterView, progress: Progress) -> TaskOrder | MixOrder:
+def _task_order(
+    plan: RunPlan, view: ClusterView, progress: Progress, say: Callable[[str], None]
+) -> TaskOrder | MixOrder:
     """Return the run's task order. With several data sources, also make `progress` track each source separately."""
     seed, orders = plan.resolved.experiment.seed, list[TaskOrder]()
     for name, own in plan.sources().items():
@@ -456,5 +462,6 @@ def _task_order(plan: RunPlan, view: ClusterView, progress: Progress) -> TaskOrd
         orders.append(TaskOrder(len(own.environment.tasks), own_seed, own.workload.max_prompts or None))
     if (mixer := mixer_of(plan.resolved, view, progress.source_trained)) is None:
         return orders[0]
+    mixer.warn = lambda text: say(f"warning: {text}")
     progress.begin_mix(len(orders))
     return MixOrder(orders, mixer)

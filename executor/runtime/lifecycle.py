@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from executor.backend.learning_signal import SolvedTask
+from executor.backend.learning_signal import SignalWatch
 from executor.backend.outages import OutageError
 from executor.backend.source import TaskSource
 from executor.backend.weights import Probe
@@ -27,6 +27,7 @@ from executor.storage.journal import JournaledRecord
 from executor.system import progress as progress_module
 from executor.system.clock import unless_set
 from executor.tasks.prompts.serving import serving_notes
+from executor.tasks.rewards.weighted_rewards import rewards_of
 from executor.trainer.client import TrainerLost
 from executor.trainer.models.any_family import probe_tokens
 from executor.trainer.spec import running_layout
@@ -44,6 +45,7 @@ from libra.core.errors import PolicyError, UserError
 from libra.core.ids import NO_ACTION, EndReason, FailureKind, Place, WeightVersion
 from libra.core.invariants import InvariantViolation
 from libra.core.livelock import ProgressWatch
+from libra.core.signal_gap import least_groups
 from libra.core.state import GONE
 from libra.cost.transitions import share_beside_trainer
 from libra.job.runnable.fast_rollouts import fp8_keys
@@ -106,10 +108,24 @@ class RealBackend(Assembly):
         self._stall_detector = StallDetector(
             max(64, 4 * experiment.batch_size), lambda: self.engines.last_turn_error
         )
-        given = getattr(resolved.policies["training"].config, "max_filtered_groups", None)
-        max_filtered = given or 10 * experiment.batch_size // experiment.n_samples
+        groups_per_step, training = (
+            experiment.batch_size // experiment.n_samples,
+            resolved.policies["training"],
+        )
+        max_filtered = 10 * groups_per_step
+        if getattr(
+            training.config, "dynamic_sampling", False
+        ):  # That ends the run itself, on its own evidence.
+            least = getattr(training.config, "max_filtered_groups", None) or least_groups(groups_per_step)
+            max_filtered = 10 * least * len(self._plan.sources())
         self._progress_watch = ProgressWatch(self.controller, is_endless=True, max_filtered=max_filtered)
-        self._solved_task = SolvedTask(row["reward_mean"] for row in read_curve(self._folder.steps))
+        rewards = rewards_of(self._plan.environment)
+        self._signal_watch = SignalWatch(
+            (row["reward_mean"] for row in read_curve(self._folder.steps)),
+            groups_per_step,
+            f"the reward {rewards.name}" if rewards else "the environment's reward",
+            self.status.say,
+        )
         self._solved_note = ""
         self._out_of_time = asyncio.Event()
         self._finishing = self._is_hopeless = self._saves_at_end = self.is_saving = False
@@ -442,7 +458,7 @@ class RealBackend(Assembly):
         """
         empty = self._training.empty_batches
         error = empty.error if isinstance(step.event, ev.TrainStepFinished) else None
-        self._solved_note = self._solved_task.note_after(step, self.controller.view, empty)
+        self._solved_note = self._signal_watch.note_after(step, self.controller.view, empty)
         if self._solved_note:
             self.driver.stop(EndReason.COMPLETED)
         elif error:

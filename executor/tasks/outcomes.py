@@ -15,13 +15,17 @@ from libra.core.ids import Ending
 START: Final = "start"
 TURN: Final = "turn"
 REWARD: Final = "reward"
+TOOL: Final = "tool "
+"""The prefix of a tool's stage, which its name follows."""
+UNDECIDED: Final = "undecided"
+"""The kind of a failure whose group is sampled again, because a service was or may have been down."""
 
 
 class Cause(Enum):
     """Whether an episode's failure is due to the model, the infrastructure (`MACHINE`) or an unknown cause."""
 
     UNKNOWN = auto()
-    """No other answer has worked yet, so the code may fail on every answer."""
+    """The evidence does not tell yet."""
     MODEL = auto()
     MACHINE = auto()
 
@@ -37,6 +41,7 @@ class Failure:
         ending: The end reason, if it does not follow from the other fields.
         given_reward: The configured fallback reward (`reward_on_error`), if any.
         outage_limit_s: How long the failing service may be down, if it overrides `executor.outage_limit_s`.
+        is_shown: Whether it is a tool's error that the model has seen.
     """
 
     message: str
@@ -48,6 +53,7 @@ class Failure:
     given_reward: float | None = None
     traceback: str = ""
     outage_limit_s: float | None = None
+    is_shown: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +83,7 @@ class Report:
         grader_ending: Why the grader did not finish, if it gave a reward anyway.
         group_input: The input of a reward function that scores the whole group.
         waited_s: The time spent queued behind concurrency limits since the last turn.
-        retry: Retries a failure of unknown cause later, when other episodes may have succeeded for comparison.
+        retry: Returns the final report, if that must wait for evidence that a service was up.
     """
 
     reward: float = math.nan
@@ -128,7 +134,6 @@ class Dropped:
 
     ending: str
     message: str
-    cause: Cause = Cause.MACHINE
 
 
 Outcome: TypeAlias = Rewarded | Penalized | Dropped
@@ -143,14 +148,14 @@ def decide(report: Report, limit_reward: float | None, lowest_reward: float | No
             incomplete.
     """
     ending, failure = ending_of(report), report.failure
-    if failure is None:
-        return None if report.group_input else Rewarded(ending, report.reward, report.scores)
-    if failure.cause is Cause.UNKNOWN and lowest_reward is None:
+    if report.retry or (failure is None and report.group_input):
         return None
+    if failure is None:
+        return Rewarded(ending, report.reward, report.scores)
     if failure.given_reward is not None:
         return Penalized(ending, failure.given_reward, failure.message, is_given=True)
     if failure.cause is not Cause.MODEL:
-        return Dropped(ending, failure.message, failure.cause)
+        return Dropped(ending, failure.message)
     if failure.limit and limit_reward is not None:
         return Penalized(ending, limit_reward, failure.message, failure.limit, is_given=True)
     return None if lowest_reward is None else Penalized(ending, lowest_reward, failure.message, failure.limit)

@@ -16,7 +16,8 @@ from libra.job.choices import is_chosen
 from libra.job.resolved import Resolved
 from libra.planner.history import LEAST_KEPT_SHARE, MAX_HISTORY
 from libra.workloads.environment import EnvironmentWorkload
-from libra.workloads.mix import Mixer, MixWorkload
+from libra.workloads.mix import MixWorkload
+from libra.workloads.mixer import Mixer
 from libra.workloads.opening import WorkloadConfig, open_workload
 from libra.workloads.preset import load_preset, preset_names
 from libra.workloads.shaping.groups import computed_share, unequal_share

@@ -23,7 +23,7 @@ from libra.core.bookkeeping.ranks import node_shares
 from libra.core.ids import LIVE_PLACES, SAMPLED_AGAIN, DropReason, FailureKind, Place, ReplicaId, TrajectoryId
 from libra.core.ranges import at_least, not_negative, within
 from libra.core.state import GONE
-from libra.core.views import ClusterView, ReplicaView
+from libra.core.views import ClusterView, ReplicaView, TrajectoryView
 
 _COLLECTION_KEY: Final = "batch-collection:"
 _ACTIVE: Final = frozenset(LIVE_PLACES) - {Place.BACKLOG, Place.FINISHED, Place.TRAINING}
@@ -121,8 +121,8 @@ class Recovery:
       `max_turn_failures` times in a row, or if its environment does not start.
     - An episode that ends with an error instead of a reward is dropped. Too many such errors stop the run
       (`max_failure_rate`).
-    - If an episode loses its node, or cannot continue after an outage, its group is sampled again. This does
-      not count as a failure.
+    - If an episode loses its node or meets an outage, its group is sampled again. This does not count as a
+      failure.
     - A lost replica restarts in place, at most `max_restarts` times, unless a policy had stopped it. If it
       cannot restart, `StopReplica` retires it and frees its GPUs.
     - If no train step starts within `batch_collection_timeout_s`, turns in flight are aborted and rerouted
@@ -149,7 +149,7 @@ class Recovery:
             if answer:
                 return answer
         match event:
-            case ev.TrajectoryFinished() if event.ending in SAMPLED_AGAIN:
+            case ev.TrajectoryFinished() | ev.TrajectoryScored() if event.ending in SAMPLED_AGAIN:
                 return (RequeueGroup(view.trajectories[event.trajectory_id].group_id, event.error),)
             case ev.TrajectoryFinished():
                 return () if event.awaits_reward else self._failures.on_finished(event)
@@ -166,7 +166,7 @@ class Recovery:
                     case StartReplica(replica_id=replica_id):
                         return self._schedule_restart(now, view.replicas[replica_id])
                     case StartTrajectory(trajectory_id=trajectory_id) if trajectory_id in view.trajectories:
-                        return self._failures.on_failed(trajectory_id, DropReason.START_FAILED, event.message)
+                        return self._after_failed_start(event, view.trajectories[trajectory_id])
                     case _:
                         return ()
             case ev.TimerFired() if event.key.startswith(_RESTART_KEY):
@@ -176,6 +176,11 @@ class Recovery:
                 return _restart(view.replicas[replica_id], view)
             case _:
                 return ()
+
+    def _after_failed_start(self, event: ev.ActionFailed, trajectory: TrajectoryView) -> Iterable[Action]:
+        if event.kind is FailureKind.ABORTED:  # It was given up in an outage.
+            return (RequeueGroup(trajectory.group_id, event.message),)
+        return self._failures.on_failed(trajectory.trajectory_id, DropReason.START_FAILED, event.message)
 
     def _after_turn(self, event: ev.TurnFailed, view: ClusterView) -> Iterable[Action]:
         if event.trajectory_id not in view.trajectories:  # It was dropped while generating.

@@ -1,19 +1,13 @@
-"""Workloads with several data sources: their config, their readers, and the choice of each prompt's source.
+"""Workloads with several data sources: their config and their readers.
 
 With `count` sources, the source at `index` has the group ids `index`, `index + count` and so on. Every scheduling
 policy therefore sees the same groups under the same ids, and a resumed run knows its position in each source.
-
-The simulator and the executor choose sources by the same rule. With `shares: kept`, the rule steers how many groups
-of each source are *live*: fetched, and not yet trained on or dropped. By Little's law, a source's target is its
-share times the live time per trained group, which is long if the source is slow or often dropped. The target rises
-while the source lags its share of trained groups. The next prompt comes from the source furthest below target.
 """
 
 import re
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from math import inf
 from typing import Annotated, Final, Literal
 
 import numpy as np
@@ -28,17 +22,10 @@ from libra.workloads.job_load import EpisodeSlots
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.shaping.groups import group_of
 from libra.workloads.synthetic import PresetWorkload
-from libra.workloads.table import Chunk, Floats, Ints, WorkloadSource
+from libra.workloads.table import Chunk, Ints, WorkloadSource
 from libra.workloads.turn_table import TurnTableWorkload
 
 SOURCES: Final = "workload.sources"
-
-_PRIOR_FRACTION: Final = 0.5
-"""How many trained groups the assumption that all sources are alike counts for, as a fraction of the live ones.
-
-With 3, slow sources start too late, and runs of 40 steps were 4 % slower than under `drawn`. With less, the shares
-vary more between batches.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,61 +195,6 @@ class MixedSource:
 def _groups_of(source: WorkloadSource) -> Iterator[Chunk]:
     for chunk in iter(source.next_chunk, None):
         yield from (group_of(chunk, each) for each in dict.fromkeys(chunk.group_id.tolist()))
-
-
-class Mixer:
-    """Chooses the data source of each prompt in a run, so that the sources get their configured shares.
-
-    Args:
-        total_groups: The number of groups that the job trains on, or infinity if it may start more. No source gets
-            more than its share of these, so the last steps correct any imbalance.
-        trained_before: The groups of each source that earlier attempts of a resumed run have trained on.
-    """
-
-    def __init__(
-        self,
-        mix: MixWorkload,
-        view: ClusterView,
-        seed: int,
-        total_groups: float = inf,
-        trained_before: Sequence[int] = (),
-    ) -> None:
-        self.names = list(mix.sources)
-        self._view, self._is_drawn = view, mix.shares == "drawn"
-        self._shares = np.array(list(mix.fractions.values()))
-        self._quotas = total_groups * self._shares
-        self._before = np.array(trained_before or [0] * len(self.names))
-        self._rng = stream(seed, "workload.mix", int(self._before.sum()))
-        self._live_sums = np.zeros(len(self.names))  # Over all draws so far, which serve as the clock.
-
-    def draws(self, source: str = "") -> Iterator[int]:
-        """Yield a data source index for each group that one `FetchPrompts` requests. `source` forces the choice."""
-        views = [self._view.sources[name] for name in self.names]
-        live, trained, dropped = np.array(
-            [(each.num_groups, each.num_groups_trained, each.num_groups_discarded) for each in views],
-            dtype=float,
-        ).T
-        while True:
-            if source:
-                index = self.names.index(source)
-            elif self._is_drawn:
-                index = int(self._rng.choice(len(self.names), p=self._shares))
-            else:
-                index = self._furthest_behind(live, trained, dropped)
-            live[index] += 1
-            yield index
-
-    def _furthest_behind(self, live: Floats, trained: Floats, dropped: Floats) -> int:
-        shares, all_trained = self._shares, self._before + trained
-        self._live_sums += live
-        prior = _PRIOR_FRACTION * (live.sum() + 1) * shares
-        usual = (self._live_sums.sum() + 1) / (trained + prior).sum()
-        needed = shares * (self._live_sums + prior * usual) / (trained + prior)
-        wanted = (live.sum() + 1) * needed / needed.sum()
-        survival = (trained + prior) / (trained + dropped + prior)
-        shortfall = wanted - live + (shares * all_trained.sum() - all_trained) / survival
-        has_room = all_trained + live + 0.5 <= self._quotas
-        return int(np.where(has_room | ~has_room.any(), shortfall, -inf).argmax())
 
 
 def exhausted_sources(view: ClusterView) -> list[str]:

@@ -26,7 +26,8 @@ from libra.core.ports import Emit, Ports, Solve
 from libra.core.views import ClusterView
 from libra.workloads.environment import prompt_limit
 from libra.workloads.job_load import EpisodeSlots
-from libra.workloads.mix import Mixer, MixWorkload
+from libra.workloads.mix import MixWorkload
+from libra.workloads.mixer import Mixer
 from libra.workloads.opening import mix_parts
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.backend.bounds import Done, WorkColumns
@@ -222,12 +223,14 @@ class SimDriver:
                 backend.overlaps_calls,
             )
 
+        self.warnings: list[str] = []
         self._source: SimSource | MixedPrompts = source(backend.workload, backend.max_prompts)
         if (
             backend.mix
             and (parts := mix_parts(backend.workload))
             and (mixer := backend.mixer(controller.view))
         ):
+            mixer.warn = self.warnings.append
             limits = [prompt_limit(each.workload) for each in backend.mix.sources.values()]
             self._source = MixedPrompts(list(map(source, parts, limits)), mixer, emit)
         self._faults = ReplicaFaults(clock, config.faults, backend.seed, self.engines)

@@ -10,7 +10,7 @@ from libra.core.ids import ActionId, FailureKind, GroupId, PromptId, Supply, Tra
 from libra.core.ports import Emit
 from libra.core.views import ClusterView, GroupView
 from libra.cost.training.shared_prompts import Group
-from libra.workloads.mix import Mixer
+from libra.workloads.mixer import Mixer
 from libra.workloads.shaping.groups import are_equal
 from libra.workloads.shaping.requeued import Resampler
 from libra.workloads.shaping.sequences import fork_lengths

@@ -168,7 +168,9 @@ def simulate(
             on_problem(problem)
         learnt.close()
         ended = info(reason, [*notes, *learnt.notes, *extent.notes()])
-        ended = replace(ended, warnings=(*ended.warnings, *log.warnings, *plan_monitor.warnings()))
+        ended = replace(
+            ended, warnings=(*ended.warnings, *driver.warnings, *log.warnings, *plan_monitor.warnings())
+        )
         gains: dict[str, float] = {}
         if log.changes and max_twins and not problem:
             verdict = judge(resolved, driver, log.changes, max_twins, warm, on_progress)

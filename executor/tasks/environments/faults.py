@@ -37,9 +37,9 @@ _NAMES = {
     DECLARED: re.compile(r"^(UserError|EnvironmentFailed)$"),
 }
 _MACHINE_FAULTS = frozenset(
-    (errno.EAGAIN, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC,
-     errno.EHOSTUNREACH, errno.ENETUNREACH)
-)  # fmt: skip
+    (errno.EAGAIN, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC)
+)
+_NETWORK_FAULTS = frozenset((errno.EHOSTUNREACH, errno.ENETUNREACH))
 _REFUSED_STATUSES, _BUSY_STATUSES = (400, 413), (429, 502, 503, 504)
 _MAX_CHAIN = 32
 
@@ -64,12 +64,17 @@ def fault_kind_of(error: BaseException) -> str:
     return getattr(error, "fault_kind", None) or kind_of(error)
 
 
+def is_machine_fault(error: BaseException) -> bool:
+    """Return whether an exception says that this machine lacks a resource, such as disk space or file descriptors."""
+    return any(isinstance(each, OSError) and each.errno in _MACHINE_FAULTS for each in _chain(error))
+
+
 def _own_kind(error: BaseException) -> str:
     if status := _http_status(error):
         if status in _BUSY_STATUSES:
             return INFRASTRUCTURE
         return REFUSED if status in _REFUSED_STATUSES else STALLED if status >= 500 else UNKNOWN
-    if isinstance(error, OSError) and error.errno in _MACHINE_FAULTS:
+    if isinstance(error, OSError) and error.errno in _MACHINE_FAULTS | _NETWORK_FAULTS:
         return INFRASTRUCTURE
     for name in (parent.__name__ for parent in type(error).__mro__):
         named = (kind for kind, names in _NAMES.items() if names.search(name))

@@ -139,7 +139,8 @@ def in_order(calls: Sequence[ReadCall], run: Callable[[Call], Awaitable[ToolResu
         deciding = next((each for each in results if each.status is not ToolStatus.SUCCESS), results[-1])
         parts = tuple(each.payload for each in results)
         latency_s = sum(each.latency_s for each in results)
-        return replace(deciding, payload="\n".join(parts), latency_s=latency_s, parts=parts)
+        error = next((each.error for each in results if each.error), None)
+        return replace(deciding, payload="\n".join(parts), latency_s=latency_s, parts=parts, error=error)
 
     return steps[0] if len(steps) == 1 else ToolCall(steps[0].name, run_all)
 

@@ -40,6 +40,7 @@ class ToolResult:
             process.
         waited_s: The part of the latency spent queued behind a concurrency limit.
         parts: Each call's payload, if the turn made several calls.
+        error: The exception or timeout that kept the tool from returning a result of its own, if any.
     """
 
     status: ToolStatus
@@ -48,3 +49,4 @@ class ToolResult:
     exit_code: int | None = None
     waited_s: float = field(default=0.0, compare=False)
     parts: tuple[str, ...] = ()
+    error: Exception | None = field(default=None, compare=False, repr=False)

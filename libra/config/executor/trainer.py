@@ -103,9 +103,10 @@ class GrpoConfig:
     probability ratio; false uses the engine's log-probs."""
     importance_cap: float | None = 2.0
     """Upper limit of the trainer-to-engine importance weight; null disables the weighting."""
-    max_empty_batches: int = 5
+    max_empty_batches: int | None = None
     """End the run, with a checkpoint, after this many consecutive batches in which every group has equal
-    rewards or every trajectory is masked. If the task is solved, the run also writes its final model.
+    rewards or every trajectory is masked. Null means five batches and at least 500 groups, and more if signals have
+    been rare. If the task is solved, the run also writes its final model.
     """
     normalize_advantage_std: bool = True
     """Divide a group's advantages by the standard deviation of its rewards."""
@@ -150,7 +151,8 @@ class GrpoConfig:
             )
         if self.importance_cap is not None and self.importance_cap < 1:
             raise ValueError(f"importance_cap must be at least 1, or null, got {self.importance_cap}")
-        at_least(self, 1, "max_empty_batches")
+        if self.max_empty_batches is not None:
+            at_least(self, 1, "max_empty_batches")
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import executor
-from executor.backend.group_rewards import group_input_of, score_group
+from executor.backend.group_rewards import GroupScoring, group_input_of
 from executor.backend.outages import Outages
 from executor.backend.trainer import _samples_of
 from executor.backend.trials import Trials
@@ -64,7 +64,9 @@ async def played(plan, step):
         episodes.append(episode)
     state = Schedule.of(experiment, len(tasks)).state_at(step)
     for group in (episodes[start : start + size] for start in range(0, len(episodes), size)):
-        reports = await score_group([each.report for each in group], state, Trials(Outages(0)))
+        reports = await GroupScoring(Trials(Outages(0)), state, lambda: True, False).score(
+            [each.report for each in group]
+        )
         for episode, report in zip(group, reports, strict=True):
             episode.settle(report, None)
     return episodes

@@ -49,10 +49,10 @@ def test_a_lasting_fault_after_a_cut_off_turn_is_scored_unless_it_is_the_environ
 
 
 @pytest.mark.parametrize("where", ["reset", "step"])
-def test_the_run_stops_past_the_rate(tmp_path, monkeypatch, where):
+def test_code_that_fails_in_every_episode_stops_the_run_untrained(tmp_path, monkeypatch, where):
     use_virtual_time(monkeypatch)
-    run = run_fake(tmp_path, flaky(where=where, episodes=[]), "policies.recovery.failure_window=20")
-    assert str(run.outcome.error).startswith("6 of the last 6 episodes failed, the last with: ")
+    run = run_fake(tmp_path, flaky(where=where, episodes=[]), limit_s=300)
+    assert str(run.outcome.error).startswith("episodes have been failing for 180 s, the last with: ")
     assert not run.trainer.batches
     assert replay(run.outcome.attempt).difference == ""
 
