@@ -10,6 +10,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
+from executor.tasks.environments.data_source import source_of
+from executor.tasks.episodes import Episode
 from executor.tasks.outcomes import Failure
 from libra.core.ids import GroupId, TrajectoryId
 
@@ -37,13 +39,21 @@ class Caller(NamedTuple):
     """The episode, or the group, that calls a service.
 
     Attributes:
+        environment: The name of its source in a mix, or "".
+        source: Its data source, which a row can name too.
         started: The tick at which it started.
     """
 
+    environment: str
     source: str
     group_id: GroupId
     trajectory_id: TrajectoryId
     started: int
+
+    @classmethod
+    def of(cls, episode: Episode, started: int) -> "Caller":
+        """Describe an episode as a caller."""
+        return cls(episode.source, source_of(episode), episode.group_id, episode.trajectory_id, started)
 
 
 class Span(NamedTuple):

@@ -9,7 +9,6 @@ from executor.backend.evidence import Caller, tick
 from executor.backend.outages import now_s
 from executor.backend.trials import Trial, Trials
 from executor.tasks.environments.base import End
-from executor.tasks.environments.data_source import source_of
 from executor.tasks.environments.failures import ending_in, failure_of
 from executor.tasks.episodes import Episode
 from executor.tasks.outcomes import REWARD, Cause, Failure, Report, Scores
@@ -41,7 +40,7 @@ def group_input_of(episode: Episode, end: GroupEnd, own: float | None, tokens: C
     else:
         prompt = episode.tokens[: episode.turn_start] if end.task.messages else None
         completion = Completion.of(end.task, tokens.as_in_trl(token_ids, prompt), token_ids)
-    caller = Caller(source_of(episode), episode.group_id, episode.trajectory_id, episode.admitted)
+    caller = Caller.of(episode, episode.admitted)
     return _GroupInput(end, replace(completion, own=own), caller)
 
 
@@ -115,13 +114,13 @@ class GroupScoring:
 
     async def _first_call(self, reports: Sequence[Report]) -> "_Call":
         caller, began, call = reports[0].group_input.caller, tick(), _Call(reports, self.state)
-        self.trials.set_running(caller.source, caller.trajectory_id, True)
+        self.trials.set_running(caller, True)
         try:
             failure = await call.make()
         finally:
-            self.trials.set_running(caller.source, caller.trajectory_id, False)
+            self.trials.set_running(caller, False)
         if failure is None:
-            self.trials.service(caller.source, _STAGE).note_working(began)
+            self.trials.service(caller, _STAGE).note_working(began)
         elif failure.cause is Cause.UNKNOWN:
             call.trial = Trial(self.trials, caller, failure, began, can_resample=self.can_resample)
         return call

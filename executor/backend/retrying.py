@@ -13,7 +13,6 @@ from executor.backend.stepping import NextTurn, Result, Stepper, tool_stage
 from executor.backend.tool_evidence import Tool, ToolUse
 from executor.backend.trials import Trial, Trials, reward_level
 from executor.tasks.environments.base import ToolCall
-from executor.tasks.environments.data_source import source_of
 from executor.tasks.environments.failures import UNREPEATABLE, failure_of
 from executor.tasks.episodes import Episode, TokenSequence
 from executor.tasks.outcomes import REWARD, START, TURN, Cause, Failure, Report
@@ -50,30 +49,30 @@ class Retrying:
     def note_admitted(self, episode: Episode) -> None:
         """Record that an episode's turns can now begin. A prewarmed one may have started long before."""
         episode.admitted = tick()
-        caller = Caller(source_of(episode), episode.group_id, episode.trajectory_id, episode.admitted)
+        caller = Caller.of(episode, episode.admitted)
         self._courses[episode.trajectory_id] = _Course(caller)
-        self._trials.set_running(caller.source, caller.trajectory_id, True)
+        self._trials.set_running(caller, True)
 
     def note_ended(self, trajectory_id: TrajectoryId) -> None:
         """Record that an episode makes no further calls."""
         if course := self._courses.pop(trajectory_id, None):
-            self._trials.set_running(course.caller.source, trajectory_id, False)
+            self._trials.set_running(course.caller, False)
 
     async def launch(self, episode: Episode) -> Failure | None:
         """Start an opened episode, with retries. Return the failure if it still cannot start."""
-        caller = Caller(source_of(episode), episode.group_id, episode.trajectory_id, tick())
+        caller = Caller.of(episode, tick())
         if not (failure := await self._stepper.launch(episode)):
-            self._trials.service(caller.source, START).note_working(caller.started)
+            self._trials.service(caller, START).note_working(caller.started)
             return None
         await self._open.vacate(episode)
         if failure.cause is not Cause.UNKNOWN:
             return failure
         trial = Trial(self._trials, caller, failure, caller.started)
-        self._trials.set_running(caller.source, caller.trajectory_id, False)
+        self._trials.set_running(caller, False)
         failure = await trial.run(
             partial(self._start_again, episode), partial(self._is_live, episode), may_defer=False
         )
-        self._trials.set_running(caller.source, caller.trajectory_id, caller.trajectory_id in self._courses)
+        self._trials.set_running(caller, caller.trajectory_id in self._courses)
         return failure
 
     async def follow(self, episode: Episode, action: object, *, has_ended: bool) -> NextTurn | Report:
@@ -89,8 +88,8 @@ class Retrying:
         if isinstance(result, Failure):
             result = await self._examine(episode, course, result, has_ended)
         elif isinstance(result, Report):
-            self._trials.service(course.caller.source, TURN).note_working(turns_began, reward_level(result))
-            self._trials.service(course.caller.source, REWARD).note_working(began, reward_level(result))
+            self._trials.service(course.caller, TURN).note_working(turns_began, reward_level(result))
+            self._trials.service(course.caller, REWARD).note_working(began, reward_level(result))
         if isinstance(result, NextTurn):
             return result
         self.note_ended(episode.trajectory_id)
@@ -104,7 +103,7 @@ class Retrying:
         if not isinstance(action, ToolCall):
             return await self._stepper.follow(episode, action)
         stage = tool_stage(action.name)
-        tool = self._trials.tool(course.caller.source, stage)
+        tool = self._trials.tool(course.caller, stage)
         use = tool.begin(course.caller)
 
         def note(result: ToolResult) -> None:
@@ -136,14 +135,12 @@ class Retrying:
         if failure.cause is not Cause.UNKNOWN:
             return replace(report, failure=failure)
         trial = Trial(self._trials, caller, failure, course.last_began)
-        self._trials.set_running(caller.source, caller.trajectory_id, False)
+        self._trials.set_running(caller, False)
         await self._open.vacate(episode)
         retry = partial(self._play_again, episode, has_ended)
         result = await trial.run(retry, partial(self._is_live, episode), may_defer=self._may_defer)
         if not isinstance(result, Failure):
-            self._trials.set_running(
-                caller.source, caller.trajectory_id, caller.trajectory_id in self._courses
-            )
+            self._trials.set_running(caller, caller.trajectory_id in self._courses)
             return result
         report = replace(report, failure=result)
         if result.cause is not Cause.UNKNOWN:

@@ -62,7 +62,7 @@ class ToolUse:
 
 
 class Tool(Service):
-    """The live evidence about one tool of a data source."""
+    """The live evidence about one tool of an environment."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -52,20 +52,22 @@ class Trials:
         self._running = defaultdict[str, set[TrajectoryId]](set)
         self._shown: set[ErrorKey] = set()
 
-    def service(self, source: str, stage: str) -> Service:
-        """Return the evidence about a stage of a data source's episodes."""
-        return self.tool(source, stage) if stage.startswith(TOOL) else self._services[source, stage]
+    def service(self, caller: Caller, stage: str) -> Service:
+        """Return the evidence about a stage. Each data source has its own, since it may have its own judge."""
+        return self.tool(caller, stage) if stage.startswith(TOOL) else self._services[caller.source, stage]
 
-    def tool(self, source: str, stage: str) -> Tool:
+    def tool(self, caller: Caller, stage: str) -> Tool:
         """Return the evidence about a tool. The longest unused is forgotten, since a model can make up names."""
-        tool = self._tools[source, stage] = self._tools.pop((source, stage), None) or Tool()
+        key = caller.environment, stage
+        tool = self._tools[key] = self._tools.pop(key, None) or Tool()
         if len(self._tools) > _MAX_TOOLS:
             del self._tools[next(iter(self._tools))]
         return tool
 
-    def set_running(self, source: str, trajectory_id: TrajectoryId, is_running: bool) -> None:
+    def set_running(self, caller: Caller, is_running: bool) -> None:
         """Record whether an episode is on its way to further fresh calls."""
-        (self._running[source].add if is_running else self._running[source].discard)(trajectory_id)
+        running = self._running[caller.source]
+        (running.add if is_running else running.discard)(caller.trajectory_id)
 
     def num_running(self, source: str) -> int:
         """Return the number of a data source's episodes that are on their way to further fresh calls."""
@@ -169,7 +171,7 @@ class Trial:
         """Start to examine the stage at which the episode has failed."""
         self._failure, self._failed = failure, Span(began, tick())
         self._errors.add(error_key(failure))
-        service = self._service = self._trials.service(self._caller.source, failure.stage)
+        service = self._service = self._trials.service(self._caller, failure.stage)
         service.note_failed(self._caller, failure, now_s(), self._trials.version())
         self._streak, self._num_before = service.streak, (service.num_worked, service.num_failed)
         self._num_rounds = self._num_retries = self._num_in_round = 0

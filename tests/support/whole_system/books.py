@@ -44,6 +44,7 @@ class EpisodeEntry:
     calls: list[Work] = field(default_factory=list)
     reward: Work | None = None
     is_disturbed: bool = False
+    trajectory_id: int = -1
     original: "EpisodeEntry | None" = None
 
 

@@ -34,7 +34,7 @@ RUN_FAULTS = [
     "gap_jumps",  # In one step, the trainer's log-probs are far from the engines'.
     "no_signal",  # In two steps, no group has anything to learn from.
     "data_changes",  # The run is killed, and the user first tries to resume it with other tasks.
-    "outage",  # Sandboxes, tools, graders or all of them are down for up to a minute.
+    "outage",  # Sandboxes, tools, graders or all of them are down for up to 160 s.
     "gain_lost",  # The final model keeps only half of what was learned.
     *["report"] * 2,  # Someone reads the run's result while it runs.
 ]
@@ -49,6 +49,7 @@ EPISODE_FAULTS = [
     "tool_hangs",
     "grader_fails",
     "grader_hangs",
+    "grader_is_flaky",  # Between 1 and 50 % of its calls fail, whatever the answer, and replays do too.
     "node_lost",
     "bad_prompt",  # One prompt in five fails on every engine.
     "long_prompt",  # One prompt in five is longer than the context.

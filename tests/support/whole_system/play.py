@@ -15,6 +15,7 @@ from sim.results.run import RunResult
 from tests.support.whole_system.executor_run import ExecutorRun, StuckError
 from tests.support.whole_system.job import Job
 from tests.support.whole_system.properties.agreement import check_agreement
+from tests.support.whole_system.properties.batches import check_outages
 from tests.support.whole_system.properties.commands import check_later_commands
 from tests.support.whole_system.properties.engines import check_engines
 from tests.support.whole_system.properties.evaluations import check_evaluations
@@ -108,6 +109,7 @@ def _play(scene, file, played, said, always_simulates):
         run.complete()
     check_messages(scene, said.getvalue())
     check_endings(scene, run.endings)
+    check_outages(scene)
     records = _check_executor(scene, run, said.getvalue())
     played.executed = Run.open(last_attempt(run.root))
     if job.must_agree:

@@ -5,12 +5,23 @@ import random
 import traceback
 from collections import Counter
 from contextvars import ContextVar
+from functools import partial
+from urllib.error import HTTPError
 
 from executor.tasks.tools.result import EnvironmentFailed
 from tests.support.whole_system.books import Books
 from tests.support.whole_system.faults import EPISODE_FAULT_RATE
 
 _RETRY_S = 16
+_LONGEST_OUTAGE_S = 160
+HANG = "hang"
+_ERRORS = [
+    *(ConnectionRefusedError, ConnectionResetError, EnvironmentFailed, RuntimeError, TimeoutError, HANG),
+    *(
+        partial(HTTPError, "http://service", status, hdrs=None, fp=None)
+        for status in (400, 401, 429, 500, 503)
+    ),
+]
 CURRENT = ContextVar("scene")
 """Libra builds the environment from its config, so that mock finds its scene here."""
 
@@ -25,6 +36,7 @@ class Scene:
         struck: Those of the armed faults that a mock has had.
         is_killed: Whether the run has been killed. What the mocks see while it unwinds does not count.
         has_other_tasks: Whether an environment that is built now has its tasks in another order.
+        met_outage: For each outage, the books of its attempt, and the trajectories whose tool calls it has failed.
         on_tick: Called for each call of a mock.
     """
 
@@ -39,6 +51,9 @@ class Scene:
         self.open_episodes = set()
         self._armed = Counter()
         self._outage = None
+        self.met_outage = []
+        luck = random.Random(f"flaky {job.seed}")
+        self._flaky = luck, luck.choice([0.01, 0.1, 0.25, 0.5]), luck.choice(_ERRORS)
 
     @property
     def books(self):
@@ -78,16 +93,26 @@ class Scene:
     def begin_outage(self, now_s):
         """Take one service or all of them down. An outage does not outlast its attempt, whose clock it uses."""
         services = self.rng.choice([("start",), ("tool",), ("grader",), ("start", "tool", "grader")])
-        error = self.rng.choice([ConnectionRefusedError, EnvironmentFailed])
-        self._outage = self.books, now_s + self.rng.uniform(0, 60), services, error
+        until_s = now_s + self.rng.uniform(0, self.rng.choice([10, 60, _LONGEST_OUTAGE_S]))
+        if not self.may_have_waited(now_s):
+            self._outage = self.books, until_s, services, self.rng.choice(_ERRORS)
+            self.met_outage.append((self.books, set()))
 
-    def outage_of(self, service, now_s):
-        """Return the error with which a service fails now, or None if it is up."""
+    def fault_of(self, service, now_s, *, is_beginning):
+        """Return `HANG` for a call that begins, or the error of one that ends, if its service fails now."""
         books, until_s, services, error = self._outage or (None, 0, (), None)
-        if books is not self.books or now_s >= until_s or service not in services:
+        if books is self.books and now_s < until_s and service in services:
+            fault, text = "outage", f"the {service} service is down"
+        elif service == "grader" and "grader_is_flaky" in self.job.episode_faults:
+            (luck, rate, error), fault, text = self._flaky, "grader_is_flaky", "the grader failed by chance"
+            if (error is HANG) == is_beginning and luck.random() >= rate:
+                return None
+        else:
             return None
-        self.struck.add("outage")
-        return error(f"the {service} service is down")
+        if (error is HANG) != is_beginning:
+            return None
+        self.struck.add(fault)
+        return HANG if error is HANG else error(text)
 
     def may_have_waited(self, since_s):
         """Return whether an outage, or the pause before the last retry, may have delayed a start since then."""

@@ -26,6 +26,14 @@ def check_batch(scene, samples, version, earlier):
     return {str(number): len(members) for number, members in groups.items()}
 
 
+def check_outages(scene):
+    """No trajectory is trained on that saw a tool's outage. One error alone cannot be told from a passing fault."""
+    for books, met in scene.met_outage:
+        trained = met & {each.trajectory_id for step in books.steps for each in step.samples}
+        is_distinct = "tool_hangs" not in scene.job.episode_faults
+        scene.require(not (trained and len(met) > 1 and is_distinct), "an outage is trained on", trained, met)
+
+
 def prompt_of(sample):
     return int(tokens.Tokenizer().decode(sample.tokens[:8].tolist()).split(".")[1])
 

@@ -7,7 +7,15 @@ from collections import Counter, defaultdict
 from tests.support.whole_system import tokens
 from tests.support.whole_system.faults import ENGINE_FAULTS
 
-_EPISODE_FAILURES = {"reset_fails", "start_fails", "tool_fails", "grader_fails", "grader_hangs", "node_lost"}
+_EPISODE_FAILURES = {
+    "reset_fails",
+    "start_fails",
+    "tool_fails",
+    "grader_fails",
+    "grader_hangs",
+    "grader_is_flaky",
+    "node_lost",
+}
 _ENOUGH_COPIES, _SURE_TOKENS = 3, 12
 _RETRY_S = 2.0
 """How long Libra may retry a transfer before it reports the error. The run or the engine can be stopped meanwhile."""
@@ -24,7 +32,9 @@ _CAUSES = {
     "showed different first prompts": set(),
     "cannot be continued exactly": set(),
     "made its episode fail": set(),
-    "waiting for a service": {*_EPISODE_FAILURES, "outage"},
+    "a tool failed": {"outage", "tool_hangs"},
+    "episodes have been failing": set(),
+    "waiting for a service": {*_EPISODE_FAILURES, "outage", "tool_hangs"},
     "evaluation tasks are also training tasks": set(),
     "cannot be shared in memory": {"worker_fails"},
     "did not end within": set(),
