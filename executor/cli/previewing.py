@@ -36,7 +36,7 @@ def print_preview(resolved: Resolved, num_rows: int) -> None:
     """Print the prompts and rewards of an experiment's first `num_rows` tasks.
 
     Raises:
-        UserError: If the settings are invalid, or no prompt can be rendered.
+        UserError: If the settings are invalid, no prompt can be rendered, or Libra would misread the model's turns.
     """
     config: ExecutorConfig = resolved.private["executor"]
     if num_rows < 1:
@@ -75,6 +75,9 @@ def _print_tasks(tasks: Tasks, tokens: ChatTokens, config: ExecutorConfig, seed:
         *reward_warnings(previews),
     ):
         print(f"warning: {warning}", file=sys.stderr)
+    for each in previews:
+        if each.template_error:
+            raise each.template_error
 
 
 def brief_preview(plan: RunPlan) -> tuple[list[str], list[Verdict]]:

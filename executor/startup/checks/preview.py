@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from executor.startup.checks.template import template_error
 from executor.startup.plan import RunPlan
 from executor.startup.tasks import HostsPrograms
 from executor.tasks.environments.base import End, Environment, Observation, Task, ToolCall, call_tool
@@ -61,7 +62,7 @@ class TaskPreview:
     """One task's rendered prompt, and the rewards of its reference answer and of an empty response.
 
     `response` is the reference answer in the best-scoring format tried. A reward is None if scoring failed,
-    and `fault` gives the reason.
+    and `fault` gives the reason. `template_error` says why Libra would misread the model's turns.
     """
 
     place: str
@@ -72,6 +73,7 @@ class TaskPreview:
     empty_reward: float | None = None
     fault: str = ""
     warnings: list[str] = field(default_factory=list[str])
+    template_error: UserError | None = None
 
     @property
     def is_paid(self) -> bool:
@@ -122,7 +124,7 @@ class Previewer:
     async def _preview(self, index: int, task: Task) -> TaskPreview:
         found = TaskPreview(_place(task, index))
         try:
-            async with self._trial.episode(index) as (_, prompt):
+            async with self._trial.episode(index) as (episode, prompt):
                 if is_oversized(prompt, self._config.trainer.max_seq_length_tokens):
                     found.fault = "its prompt is far too long, and is skipped"
                     return found
@@ -132,6 +134,10 @@ class Previewer:
                     found.num_tokens = len(token_ids)
                     problem = self._tokens.prompt_problem(prompt)
                     found.warnings = [*filter(None, [problem]), *self._tokens.prompt_warnings(prompt)]
+                    if not problem:
+                        found.template_error = template_error(
+                            self._tokens, self._config, self._trial.environment, episode, prompt
+                        )
         except BaseException as error:
             found.fault = f"it does not start: {fault_of(error)}"
             return found
@@ -291,10 +297,15 @@ def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
     trial = Trial(plan.environment, experiment.seed, plan.config.tool_timeout_s, tokens)
     # TRL gives every prompt the full completion length, so warn its users about prompts that get less.
     room = plan.config.sampling.max_new_tokens if plan.trainer.grpo.convention == "trl" else 1
-    survey = _PromptScan(trial, tokens, experiment.heterogeneous_rollout.max_model_len, room)
+    survey = _PromptScan(trial, tokens, plan.config, experiment.heterogeneous_rollout.max_model_len, room)
     trial.run(survey.look)
     for problem, place in survey.problems.items():
         raise UserError(f"{problem} (first in {place})")
+    if error := survey.template_error:
+        if not plan.is_resumed:
+            raise error
+        # The fixes change settings or files that a resumed run must keep.
+        _LOG.warning("warning: this run resumes, but a new one would be rejected: %s", error)
     for warning, place in survey.warnings.items():
         _LOG.warning("warning: %s (first in %s)", warning, place)
     if survey.faults:
@@ -356,12 +367,17 @@ class _PromptScan:
         too_long: Overlong prompts' token counts, by task index.
         faults: Why each failed task did not start.
         problems, warnings: Each chat template error or warning, with the first place in the data that caused it.
+        template_error: Why Libra would misread the model's turns, or None.
         oversized: The tasks too large to tokenize.
         cramped: The lengths of prompts that leave fewer than `room` tokens for the response.
     """
 
-    def __init__(self, trial: Trial, tokens: ChatTokens, limit: int, room: int = 1) -> None:
+    def __init__(
+        self, trial: Trial, tokens: ChatTokens, config: ExecutorConfig, limit: int, room: int = 1
+    ) -> None:
         self._trial, self._tokens, self.limit, self.room = trial, tokens, limit, room
+        self._config = config
+        self.template_error: UserError | None = None
         self.oversized: list[int] = []
         self.cramped: list[int] = []
         self.too_long: dict[int, int] = {}
@@ -409,7 +425,7 @@ class _PromptScan:
         """
         prompt: Observation | None = None
         try:
-            async with self._trial.episode(index) as (_, prompt):
+            async with self._trial.episode(index) as (episode, prompt):
                 if is_oversized(prompt, self.limit):
                     self.oversized.append(index)
                     return 0
@@ -419,6 +435,9 @@ class _PromptScan:
                     self.problems.setdefault(problem, _place(task, index))
                 for warning in self._tokens.prompt_warnings(prompt) if is_new else ():
                     self.warnings.setdefault(warning, _place(task, index))
+                self.template_error = self.template_error or template_error(
+                    self._tokens, self._config, self._trial.environment, episode, prompt
+                )
                 return length
         except BaseException as error:
             self.faults[index] = fault_of(error)

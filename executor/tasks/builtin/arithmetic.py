@@ -1,17 +1,16 @@
 """The `arithmetic` environment, in which the model solves expressions with a calculator tool."""
 
-import json
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.prompts.actions import ANSWER, ActionReader, action_end
 from executor.tasks.prompts.tool_calls import HALF_CALL, Parameter, Tool, failed_call
-from executor.tasks.prompts.written_calls import TAGGED, without_thoughts
+from executor.tasks.prompts.written_calls import TAGGED, without_thoughts, written_calls
 from executor.tasks.tools.calculator import CalculatorError, evaluate
 from executor.tasks.tools.python_tool import calculate
 from executor.tasks.tools.result import ToolResult
@@ -121,16 +120,11 @@ class ArithmeticEpisode(ActionReader):
 
 def read_expression(turn_text: str) -> str:
     """Return the expression from a well-formed calculator call, or else the whole turn text."""
-    tagged = TAGGED.search(turn_text)
-    if tagged is None:
+    call = next(written_calls(turn_text, {TOOL_NAME: _CALCULATOR.json_schema}), None)
+    if call is None or call.name != TOOL_NAME or not isinstance(call.arguments, dict):
         return turn_text
-    try:
-        call: Any = json.loads(tagged[1])
-        expression = call["arguments"]["expression"]
-        named = call["name"] == TOOL_NAME
-    except (ValueError, LookupError, TypeError, RecursionError):  # Not JSON, or the wrong structure.
-        return turn_text
-    return expression if named and isinstance(expression, str) else turn_text
+    expression = call.arguments.get("expression")
+    return expression if isinstance(expression, str) else turn_text
 
 
 def answer_credit(said: str, meant: str) -> float:

@@ -16,7 +16,7 @@ import logging
 import re
 import sys
 from array import array
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, lru_cache
 from itertools import compress, groupby
@@ -27,6 +27,9 @@ from unittest import mock
 from executor.system.importing import lasting_imports, without_module
 from executor.tasks.environments.base import Message, Observation
 from executor.tasks.prompts.dialects import Dialect, dialect_of
+from executor.tasks.prompts.read_back import ReadBack, read_back, split_at_stop
+from executor.tasks.prompts.response_parser import ResponseRewriter
+from executor.tasks.prompts.samples import ANSWER, THOUGHT, TOOL, Samples, render_samples
 from executor.tasks.prompts.tool_calls import INVALID
 from executor.tasks.prompts.written_calls import masked, without_thoughts
 from libra.core.errors import Key, UserError
@@ -42,7 +45,7 @@ _PLACEHOLDER: Final = "\ue000{}\ue001"
 _RESPONSE_MARK: Final = _PLACEHOLDER.format("said")
 _CONTINUE_MARK: Final = _PLACEHOLDER.format("cut")
 _OWN_TAGS: Final = ("<think>", "</think>", "<tool_call>", "</tool_call>")
-_CALLED_NAME: Final = re.compile(r'<tool_call>\{"name": "([\w.-]{1,64})"')
+_CALLED_NAME: Final = re.compile(r'<tool_call>\s*(?:\{\s*"name":\s*"|<function=)([\w.-]{1,64})[">]')
 _DUMMY_CHAT: Final = ({"role": "user", "content": "?"}, {"role": "assistant", "content": _RESPONSE_MARK})
 
 
@@ -117,7 +120,42 @@ class ChatTokens:
                 f"model {path}: its tokenizer makes no tokens of {_PROBE!r}; copy the tokenizer's files of this "
                 "model into it"
             )
-        return cls(tokenizer, tuple(dict.fromkeys(found)))
+        bare.stop_token_ids = tuple(dict.fromkeys(found))
+        return bare._with_best_dialect()
+
+    @cached_property
+    def _samples(self) -> Samples:
+        return render_samples(self._render, str(self._tokenizer.chat_template))
+
+    @cached_property
+    def read_back(self) -> ReadBack:
+        """What Libra gets wrong when it parses a thought, a call, a result and an answer from the chat template."""
+        return read_back(self, self._samples)
+
+    def _with_best_dialect(self) -> "ChatTokens":
+        """Return the first variant of this wrapper that reads the template's sample turns best."""
+        best = self
+        for dialect in self._other_dialects() if any(self.read_back.rank) else ():
+            other = ChatTokens(self._tokenizer, self.stop_token_ids, self.template_options)
+            other._samples, other._dialect = self._samples, dialect
+            # A result cannot repeat the name of a call that is not read.
+            if other.read_back.rank < best.read_back.rank and not (
+                dialect.after_calls and other.read_back.call
+            ):
+                best = other
+        return best
+
+    def _other_dialects(self) -> Iterator[Dialect]:
+        """Yield Libra's own dialect and the response parser's, each with and without calls before tool results.
+
+        Libra's own comes first, because it also reads tags inside arguments.
+        """
+        samples, own = self._samples, self._dialect or Dialect("", str)
+        rewriter = samples.answer and ResponseRewriter.of(self._tokenizer, samples.answer.prompt)
+        stop = split_at_stop(self, samples.calls[0])[1][:1] if samples.calls else []
+        for rewrite in filter(None, (own.rewrite, rewriter)):
+            for after_calls in dict.fromkeys((own.after_calls, self.decode(stop, special=True))):
+                yield replace(own, rewrite=rewrite, after_calls=after_calls)
 
     def _message_end(self) -> list[int]:
         """Return the marker token, such as `<|im_end|>`, that ends an assistant message, or an empty list."""
@@ -125,7 +163,12 @@ class ChatTokens:
             ending = self._render(_DUMMY_CHAT, None, prompt=False).partition(_RESPONSE_MARK)[2]
         except UserError:
             return []
-        return self.encode(self._leading_token(ending))[-1:]
+        token = self._leading_token(ending)
+        sample = self._samples.answer if token else None
+        if sample and token in sample.text.partition(THOUGHT)[2].rpartition(ANSWER)[0]:
+            # Inkling also ends a thought with this token, and ends the turn with the next one.
+            token = self._leading_token(ending.partition(token)[2])
+        return self.encode(token)[-1:]
 
     def _leading_token(self, text: str) -> str:
         """Return the tokenizer's added token, such as `<|im_end|>`, that `text` starts with, or ""."""
@@ -152,7 +195,8 @@ class ChatTokens:
         """Decode a turn in the form that TRL passes to reward functions.
 
         The result is a message dict if `chat_prompt` (the prompt's tokens) is given and the tokenizer can
-        parse the response. Otherwise it is text without special tokens.
+        parse the response. Otherwise it is text without special tokens. Unlike in TRL, a thought in that text
+        always has `<think>` tags, since the model's own markers may be special tokens.
         """
         tokenizer, known = self._tokenizer, [token for token in turn if token < self._known]
         has_template = getattr(tokenizer, "response_template", None) is not None
@@ -164,7 +208,8 @@ class ChatTokens:
                     return message | {
                         "content": (message.get("content") or "").removesuffix(tokenizer.eos_token)
                     }
-        return tokenizer.decode(known, skip_special_tokens=True)
+        text = self.turn_text(self.without_stop(known))
+        return tokenizer.decode(known, skip_special_tokens=True) if without_thoughts(text) == text else text
 
     def called_tools(self, turn: Sequence[int]) -> list[str]:
         """Return the names of the tools called in a turn.
@@ -200,11 +245,10 @@ class ChatTokens:
                 )
             if name == "enable_thinking" and not isinstance(value, bool):
                 raise UserError(f"got {value!r}; write true or false, without quotes", key=key)
-        return (
-            ChatTokens(self._tokenizer, self.stop_token_ids, {**self.template_options, **options})
-            if options
-            else self
-        )
+        if not options:
+            return self
+        variant = ChatTokens(self._tokenizer, self.stop_token_ids, {**self.template_options, **options})
+        return variant._with_best_dialect()
 
     def reads(self, name: str) -> bool:
         """Return whether the chat template mentions the variable `name`."""
@@ -389,7 +433,9 @@ class ChatTokens:
         ]
         results = [{**chat[i], "name": name, "tool_call_id": ids[i]} for i, name in enumerate(names)]
         turn = {"role": "assistant", "content": "", "tool_calls": calls}
-        text = self._render([_DUMMY_CHAT[0], turn, *results, *chat[len(names) :]], None, prompt=True)
+        # Hermes has a second template for chats that offer tools.
+        tools = [TOOL.schema] if isinstance(self._tokenizer.chat_template, dict) else None
+        text = self._render([_DUMMY_CHAT[0], turn, *results, *chat[len(names) :]], tools, prompt=True)
         return "".join(text.partition(_RESPONSE_MARK)[2].partition(self._dialect.after_calls)[1:])
 
     def ignores_tools(self, observation: Observation) -> bool:

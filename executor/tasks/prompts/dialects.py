@@ -18,7 +18,7 @@ class Dialect:
     """One model family's format for reasoning and tool calls.
 
     Attributes:
-        marker: A string found only in this family's chat templates.
+        marker: A string found only in this family's chat templates. Empty for a format that is not built in.
         rewrite: Converts a turn, decoded with special tokens, to `<think>` and `<tool_call>` tags.
         call_stop: The stop token after tool calls, if it differs from the usual one.
         after_calls: The text that follows a turn's last call. Set only if the template cannot render a tool
