@@ -25,6 +25,7 @@ from executor.tasks.episodes import Episode, EpisodeStore, Turn, TurnPrompt, Tur
 from executor.tasks.outcomes import Cause, Failure, Report
 from executor.tasks.prompts.actions import ActionReader, is_punctuation, tokens_up_to
 from executor.tasks.prompts.chat import ChatTokens
+from executor.tasks.prompts.read_back import opens_thought
 from executor.tasks.prompts.written_calls import has_malformed_call, without_open_thought
 from executor.tasks.rewards.groups import Schedule
 from executor.tasks.tools.queueing import SlotWaits, waiting_for_slot
@@ -34,7 +35,6 @@ from libra.core.actions import DropTrajectory, PrepareEnvironment, StartTrajecto
 from libra.core.ids import REQUEUE_ID_STEP, ActionId, DropReason, FailureKind, NextStep, TrajectoryId
 from libra.core.ports import Emit
 
-_PROMPT_END_TOKENS: Final = 16
 _ANY_SCHEDULE: Final = Schedule()
 
 
@@ -378,9 +378,8 @@ class RealEnvironment:
 
     def _in_prefilled_think_block(self, episode: Episode, turn: Sequence[int]) -> bool:
         """Return whether the chat template opened a `<think>` block that the turn never closes."""
-        start, decode = episode.turn_start, self._tokens.turn_text
-        prompt_end = decode(episode.tokens[max(0, start - _PROMPT_END_TOKENS) : start])
-        return prompt_end.rstrip().endswith("<think>") and "</think>" not in decode(turn)
+        is_opened = opens_thought(self._tokens, episode.tokens, episode.turn_start)
+        return is_opened and "</think>" not in self._tokens.turn_text(turn)
 
     def on_turn_failed(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> None:
         """Keep a failed turn's partial output, so that the next attempt continues from there."""

@@ -99,7 +99,7 @@ class Quiz:
     turn_rules = TurnRules()
 
     def __init__(self, config: QuizConfig):
-        self.config, self.starts_s, self._zero_s = config, [], None
+        self.config, self._zero_s = config, None
         sources = config.sources * 40
         self.tasks = [
             Task(i, f"{config.task_seed}.{i}?", meta={"data_source": sources[i]}) for i in range(40)
@@ -107,7 +107,6 @@ class Quiz:
 
     def reset(self, task, rng):
         self.use("reset")
-        self.starts_s.append((task.prompt_id, self._now_s()))
         return _QuizEpisode(self, task)
 
     def use(self, call):

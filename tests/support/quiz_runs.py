@@ -7,6 +7,7 @@ from pathlib import Path
 from tests.support import answers, scripted
 
 FORMS = ("environment", "reward", "group_reward", "agent")
+SHORT_WAITS = "executor.outage_limit_s=2"
 RAMBLES = "Hmm, " * 100
 
 
@@ -36,6 +37,11 @@ def train_on(folder, task, *groups, sets=(), **options):
     sizes = [f"{key}={len(groups[0])}" for key in ("batch_size", "n_samples", "max_concurrent_rollouts")]
     job = f"total_steps={len(groups)}", "workload.shuffle=false", *scripted.RARE_POLLS
     return scripted.train(folder, task, script, *sizes, *job, *sets, **options)
+
+
+def dropped_for_errors(row):
+    """Return a step's drops, without the groups that were sampled again because their failure came last."""
+    return {reason: count for reason, count in row["dropped"].items() if reason != "requeued"}
 
 
 def rewards_by_answer(run, step=1):

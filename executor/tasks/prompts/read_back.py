@@ -70,6 +70,12 @@ def split_at_stop(tokens: TurnReader, sample: Sample) -> tuple[list[int], list[i
     return (before_result, []) if end is None else (before_result[:end], tokens.encode(sample.text)[end:])
 
 
+def opens_thought(tokens: TurnReader, context: Sequence[int], turn_start: int) -> bool:
+    """Return whether the prompt before `turn_start` ends by opening a `<think>` block."""
+    prompt_end = context[max(0, turn_start - _PROMPT_END_TOKENS) : turn_start]
+    return tokens.turn_text(prompt_end).rstrip().endswith("<think>")
+
+
 def _reads_call(tokens: TurnReader, sample: Sample) -> bool:
     return read_calls(tokens.turn_text(split_at_stop(tokens, sample)[0]), [TOOL]) == [CALL]
 
@@ -94,8 +100,8 @@ def _shows_thought(tokens: TurnReader, sample: Sample) -> bool:
     before, thought, _ = sample.text.partition(THOUGHT)
     if not thought:
         return False
-    prompt_end = tokens.turn_text(tokens.encode(sample.prompt)[-_PROMPT_END_TOKENS:])
-    prefilled = "<think>" if prompt_end.rstrip().endswith("<think>") else ""
+    prompt = tokens.encode(sample.prompt)
+    prefilled = "<think>" if opens_thought(tokens, prompt, len(prompt)) else ""
     whole = tokens.turn_text(split_at_stop(tokens, sample)[0])
     cut_off = tokens.turn_text(tokens.encode(before + thought))
     return any(THOUGHT in without_thoughts(text) for text in (whole, prefilled + cut_off))

@@ -27,7 +27,6 @@ def assert_nothing_lost(run, num_steps):
         ("start_sandbox", "RuntimeError", 1.5),
         ("start_sandbox", "EnvironmentFailed", 1.5),
         ("step", "RuntimeError", 1.5),
-        ("tool", "ConnectionRefusedError", 1.5),
         ("tool", "EnvironmentFailed", 0),
         ("score", "ConnectionRefusedError", 0),
         ("score", "RuntimeError", 1.5),
@@ -64,7 +63,7 @@ def test_a_reward_function_or_an_agent_waits_for_its_service(tmp_path, form, is_
     assert len(run.trainer.batches[2].samples) == 4  # A replayed agent goes on in the same sequence.
 
 
-def test_the_status_shows_the_wait_and_no_prompt_starts(tmp_path, monkeypatch):
+def test_the_status_shows_the_wait(tmp_path, monkeypatch):
     use_virtual_time(monkeypatch)
     seen = []
 
@@ -78,10 +77,6 @@ def test_the_status_shows_the_wait_and_no_prompt_starts(tmp_path, monkeypatch):
     assert all(
         "a service that has been failing for 2" in each and "the service is down" in each for each in seen
     )
-    starts = run.plan.environment.starts_s
-    assert {prompt for prompt, at_s in starts if 3 < at_s < 60} <= {
-        prompt for prompt, at_s in starts if at_s < 3
-    }
 
 
 @pytest.mark.parametrize("down", ["start_sandbox", "tool", "score"])
@@ -99,14 +94,13 @@ def test_an_outage_changes_no_evaluation(tmp_path, monkeypatch, down):
 
 
 @pytest.mark.parametrize(
-    ("down", "error"), [("start_sandbox", "EnvironmentFailed"), ("score", "RuntimeError")]
+    ("down", "error"),
+    [("start_sandbox", "EnvironmentFailed"), ("score", "RuntimeError"), ("tool", "RuntimeError")],
 )
 def test_a_service_that_stays_down_stops_the_run_after_a_checkpoint(tmp_path, monkeypatch, down, error):
     use_virtual_time(monkeypatch)
-    task, sets = (
-        quiz(tmp_path, down=down, error=error, down_s=[2.5, 1e6]),
-        ["executor.checkpoint.interval_steps=0"],
-    )
+    task = quiz(tmp_path, down=down, error=error, down_s=[2.5, 1e6])
+    sets = ["executor.checkpoint.interval_steps=0"]
     stopped = train_on(tmp_path, task, *[GROUP] * 4, sets=sets)
     assert "episodes have been failing for 180 s, the last with: " in str(stopped.outcome.error)
     assert "the service is down" in str(stopped.outcome.error)

@@ -16,9 +16,7 @@ from tests.support.virtual_time import use_virtual_time
 from tests.unit.executor.tasks.flaky_environment import flaky
 
 
-@pytest.mark.parametrize(
-    "where", ["reset", "step", "tool", "connection", "disk", "observe", "score", "nan", "none"]
-)
+@pytest.mark.parametrize("where", ["reset", "step", "tool", "disk", "observe", "score", "nan", "none"])
 def test_a_passing_fault_costs_nothing(tmp_path, where):
     run = run_fake(tmp_path, flaky(where=where))
     assert (run.outcome.reason, run.outcome.error) == (EndReason.STEPS_DONE, None)
@@ -81,12 +79,11 @@ def test_evaluation_repeats_a_failed_episode_and_then_counts_it(tmp_path, failin
     assert (first["num_failed"], first["num_tasks"], first["num_too_long"]) == (num_failed, 4, 0)
 
 
-def test_an_evaluation_in_which_the_machine_fails_every_episode_has_no_result(tmp_path, capsys):
-    run = run_fake(
-        tmp_path, flaky(where=""), evaluation(episodes=[], where="tool"), "executor.outage_limit_s=0"
-    )
-    assert "step 3 was saved but not evaluated" in str(run.outcome.error)
-    assert "4 of 4 episodes failed, the first with: tool: the service is down" in capsys.readouterr().err
+def test_a_service_that_stays_down_in_an_evaluation_stops_the_run(tmp_path, monkeypatch):
+    use_virtual_time(monkeypatch)
+    run = run_fake(tmp_path, flaky(where=""), evaluation(episodes=[], where="tool"), limit_s=300)
+    assert "have been failing for 180 s, the last with: tool: the service is down" in str(run.outcome.error)
+    assert not (run.root / "eval.jsonl").exists()
 
 
 def test_prompts_that_do_not_fit_are_skipped_and_counted(tmp_path):

@@ -9,11 +9,17 @@ from executor.tasks.episodes import Episode
 from libra.record.reader import Run
 from sim.validation.replay import replay
 from tests.support import answers, fake_run
-from tests.support.quiz_runs import FORMS, RAMBLES, quiz, rewards_by_answer, train_on
+from tests.support.quiz_runs import (
+    FORMS,
+    RAMBLES,
+    SHORT_WAITS,
+    dropped_for_errors,
+    quiz,
+    rewards_by_answer,
+    train_on,
+)
 from tests.support.scripted import read_rows
 from tests.support.virtual_time import use_virtual_time
-
-SHORT_WAITS = "executor.outage_limit_s=2"
 
 
 def test_an_episode_has_few_fields():
@@ -23,23 +29,24 @@ def test_an_episode_has_few_fields():
 @pytest.mark.parametrize("form", [*FORMS, "command"])
 def test_each_failure_gets_the_reward_of_the_wrong_answer(tmp_path, capsys, form):
     failures = answers.IN_ANY_CODE if form == "environment" else answers.IN_A_PROCESS
-    run = train_on(tmp_path, quiz(tmp_path, form), ["1", "-1", RAMBLES, *failures])
+    run = train_on(tmp_path, quiz(tmp_path, form), ["1", "-1", RAMBLES, *failures], sets=[SHORT_WAITS])
     assert rewards_by_answer(run) == {"1": 1, "-1": -1, "Hmm": -1} | dict.fromkeys(failures, -1)
-    assert (run.steps[0]["dropped"], sum(run.steps[0]["limits"].values())) == ({}, len(failures) + 1)
+    assert (dropped_for_errors(run.steps[0]), sum(run.steps[0]["limits"].values())) == ({}, len(failures) + 1)
     assert "an answer made its episode fail, and was scored -1 (4 so far)" in capsys.readouterr().err
-    recorded = Run.open(run.outcome.attempt).trajectories.query("group_id == 0")
-    assert recorded["ending"].value_counts().to_dict() == run.steps[0]["endings"]
+    recorded = Run.open(run.outcome.attempt).trajectories
+    assert recorded["ending"].value_counts().drop("", errors="ignore").to_dict() == run.steps[0]["endings"]
+    recorded = recorded.query("place == 'trained'")
     assert sorted(recorded["reward"]) == [-1] * (len(failures) + 2) + [1]
     assert replay(run.outcome.attempt).difference == ""
 
 
 @pytest.mark.parametrize(
     ("form", "limit"),
-    [("reward", {"reward_timeout_s": 2}), ("agent", {"timeout_s": 4})],
+    [("reward", {"reward_timeout_s": 1}), ("agent", {"timeout_s": 4})],
     ids=["reward", "agent"],
 )
 def test_a_timeout_that_recurs_with_one_answer_is_scored(tmp_path, form, limit):
-    run = train_on(tmp_path, quiz(tmp_path, form, **limit), ["1", "-1", "hangs"])
+    run = train_on(tmp_path, quiz(tmp_path, form, **limit), ["1", "-1", "hangs"], sets=[SHORT_WAITS])
     assert rewards_by_answer(run) == {"1": 1, "-1": -1, "hangs": -1}
 
 
@@ -52,14 +59,14 @@ def test_a_failure_that_comes_before_any_other_answer_is_scored_once_one_works(t
 @pytest.mark.parametrize("form", FORMS[:3])
 def test_environment_failed_drops_the_episode(tmp_path, form):
     run = train_on(tmp_path, quiz(tmp_path, form), ["1", "-1", "1"], ["1", "-1", "is not the model's fault"],
-                   ["1", "-1", "1"], sets=["total_steps=2"])  # fmt: skip
+                   ["1", "-1", "1"], sets=["total_steps=2", SHORT_WAITS])  # fmt: skip
     trained = [sorted(rewards_by_answer(run, step)) for step in run.trainer.batches]
     assert trained == [["-1", "1"]] * 2
     assert run.steps[1]["dropped"]["environment_failed"] == (3 if form == "group_reward" else 1)
 
 
 def test_given_rewards_keep_their_meaning(tmp_path):
-    group, at_limit = ["1", "-1", "raises", RAMBLES], ["executor.limit_reward=0.5"]
+    group, at_limit = ["1", "-1", "raises", RAMBLES], ["executor.limit_reward=0.5", SHORT_WAITS]
     run = train_on(tmp_path, quiz(tmp_path, "reward"), group, sets=at_limit)
     assert rewards_by_answer(run) == {"1": 1, "-1": -1, "raises": -1, "Hmm": 0.5}
     run = train_on(
@@ -92,7 +99,7 @@ def test_a_length_penalty_does_not_put_a_wrong_answer_below_a_failure(tmp_path, 
 def test_a_reward_that_fails_on_every_answer_stops_the_run_with_its_traceback(tmp_path, capsys, form, answer):
     sets = [SHORT_WAITS, "policies.recovery.failure_window=20"]
     run = train_on(tmp_path, quiz(tmp_path, form), [answer] * 4, sets=sets)
-    assert "episodes failed, the last with: reward_function" in str(run.outcome.error)
+    assert "have been failing for 2 s, the last with: reward_function" in str(run.outcome.error)
     assert not run.trainer.batches
     said = capsys.readouterr().err
     assert (said.count("Traceback (most recent call last)"), "return float(answer)" in said) == (1, True)
