@@ -5,8 +5,8 @@ A call is *fresh* if it is the first for its answer. Calls are ordered by `tick`
 
 import itertools
 import math
-from collections import Counter, deque
-from collections.abc import Iterable
+from collections import Counter, defaultdict, deque
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
@@ -106,9 +106,13 @@ class Service:
         self.proven = Counter[ErrorKey]()
         self.num_worked = self.num_failed = 0
         self._given_up: dict[int, int] = {}
+        self._ever_mended: set[ErrorKey] = set()
+        self._steps_in_doubt = defaultdict[ErrorKey, set[int]](set)
         self._recent = deque[_Working](maxlen=WINDOW)
 
-    def note_working(self, began: int, reward: float | None = None, mended: Iterable[ErrorKey] = ()) -> None:
+    def note_working(
+        self, began: int, reward: float | None = None, mended: Collection[ErrorKey] = ()
+    ) -> None:
         """Record a call that has just worked.
 
         Args:
@@ -118,6 +122,7 @@ class Service:
         self.streak = Streak(span.ended)
         self._recent.append(_Working(span, reward, frozenset(mended)))
         self.num_worked += 1
+        self._ever_mended.update(mended)
 
     def note_failed(self, caller: Caller, failure: Failure, now_s: float, version: int) -> None:
         """Record a fresh call that has just failed."""
@@ -130,8 +135,14 @@ class Service:
             streak.new_groups.add(caller.group_id)
         self.num_failed += 1
 
-    def note_given_up(self, version: int) -> None:
-        """Record that a failed group has been given up for lack of evidence."""
+    def note_given_up(self, error: ErrorKey, version: int) -> None:
+        """Record that a group has been given up for lack of evidence about an error.
+
+        An error that comes last in two train steps, and that no retry has ever mended, counts as proven.
+        """
+        self._steps_in_doubt[error].add(version)
+        if len(self._steps_in_doubt[error]) > 1 and error not in self._ever_mended:
+            self.proven[error] = max(self.proven[error], 1)
         self.streak.scouts.append(now := tick())
         self._given_up = {version: self._given_up.get(version, now)}
 
@@ -157,13 +168,13 @@ class Service:
         common = {level for level, count in levels.items() if count >= _MIN_REWARD_FRACTION * len(rewards)}
         return common <= {each.reward == lowest for each in later if each.reward is not None}
 
-    def is_transient(self, errors: set[ErrorKey]) -> bool:
-        """Return whether a retry has lately mended one of these errors."""
-        return any(each.mended & errors for each in self._recent)
+    def is_transient(self, error: ErrorKey) -> bool:
+        """Return whether a retry has lately mended this error."""
+        return any(error in each.mended for each in self._recent)
 
-    def chance_of(self, errors: set[ErrorKey]) -> float:
-        """Return the measured probability that a call gets one of these errors whatever its answer is."""
-        hits = [bool(each.mended & errors) for each in self._recent]
+    def chance_of(self, error: ErrorKey) -> float:
+        """Return the measured probability that a call gets this error whatever its answer is."""
+        hits = [error in each.mended for each in self._recent]
         # Laplace's rule of succession. The short window notices a service that has just become unreliable.
         recent = sum(hits[-_SHORT_WINDOW:]) / (_SHORT_WINDOW + 1)
         return max((sum(hits) + 1) / (len(hits) + 2), recent)

@@ -131,7 +131,7 @@ class Trials:
 
     def give_up(self, service: Service, failure: Failure, *, drops: bool) -> Failure:
         """Return the failure with which a group is sampled again, or else dropped, so that fresh calls follow."""
-        service.note_given_up(self.version())
+        service.note_given_up(error_key(failure), self.version())
         return _given_up(failure, drops=drops)
 
     @property
@@ -213,11 +213,17 @@ class Trial:
 
     def _count(self, failure: Failure, began: int, took_s: float, was_up: bool) -> Failure | None:
         """Count a failed retry, and return the failure with its cause once chance is ruled out."""
-        service, self._failure = self._service, failure
-        self._errors.add(error_key(failure))
-        self._num_retries, self._round_s = self._num_retries + 1, self._round_s + took_s
+        service, key = self._service, error_key(failure)
+        self._errors.add(key)
+        is_transient = service.is_transient(key)
+        if is_transient and not service.is_transient(error_key(self._failure)):
+            return None  # A passing fault has hidden the answer's own error.
+        self._failure, self._num_retries, self._round_s = (
+            failure,
+            self._num_retries + 1,
+            self._round_s + took_s,
+        )
         self._num_in_round = self._num_in_round + 1 if was_up else 0
-        is_transient = service.is_transient(self._errors)
         if was_up:
             self._delay_s = min(0.01 * 2 ** min(self._num_in_round, 8), 1.0)
         else:
@@ -226,14 +232,13 @@ class Trial:
         is_enough = (self._num_in_round if is_transient else self._num_retries) >= _MIN_RETRIES
         if not (was_up and (is_enough or self._round_s >= _QUICK_S)):
             return None
-        if service.chance_of(self._errors) ** (self._num_in_round + 1) > _CHANCE:
+        if service.chance_of(key) ** (self._num_in_round + 1) > _CHANCE:
             return None
         is_models = failure.stage != START and failure.kind != DECLARED
         if is_models and is_transient and not self._num_rounds:
             # Chance may have caused the first failure, and an outage the others. So it takes a second round.
             self._failed, self._num_rounds, self._num_in_round, self._round_s = Span(began, tick()), 1, 0, 0.0
             return None
-        key = error_key(failure)
         service.proven[key] = max(service.proven[key], len(self._streak.episodes.get(key, ())), 1)
         return replace(failure, cause=Cause.MODEL if is_models else Cause.MACHINE)
 
@@ -254,7 +259,7 @@ class Trial:
     def _is_known(self) -> bool:
         """Return whether only answers have caused this error so far, and about as many in a row as now."""
         service, key = self._service, error_key(self._failure)
-        if self._expects_calls() or service.is_transient(self._errors):
+        if self._expects_calls() or service.is_transient(key):
             return False
         return max(1, len(service.streak.episodes.get(key, ()))) <= 2 * service.proven[key]
 
@@ -262,11 +267,12 @@ class Trial:
         return self._failure.stage != START and self._trials.num_running(self._caller.source) > 0
 
     def _is_likely_outage(self) -> bool:
-        num_episodes = len(self._service.streak.episodes.get(error_key(self._failure), ()))
+        key = error_key(self._failure)
+        num_episodes = len(self._service.streak.episodes.get(key, ()))
         return (
             self._failure.kind in (INFRASTRUCTURE, DECLARED)
             or num_episodes >= _LIKELY_EPISODES
-            or self._service.is_transient(self._errors)
+            or (self._service.is_transient(key) and not self._num_rounds)
         )
 
     async def _until_retry(self, wait: Wait, may_defer: bool) -> Failure | None:

@@ -7,10 +7,17 @@ import asyncio
 import random
 from collections import Counter
 from dataclasses import dataclass
-from urllib.error import HTTPError
 
 from executor import End, Observation, Task, ToolCall, ToolResult, TurnRules
 from libra.api import ToolStatus
+
+
+class StatusError(Exception):
+    """An HTTP error as clients raise it."""
+
+    def __init__(self, status, text="the service is broken"):
+        super().__init__(f"{status}: {text}")
+        self.status = status
 
 
 @dataclass(frozen=True)
@@ -53,7 +60,7 @@ class Desk:
         first_s, last_s = self.config.down_s
         is_down = service == self.config.down and first_s <= loop.time() - self._zero_s < last_s
         if is_down or (service == "judge" and self._luck.random() < self.config.judge_failure_rate):
-            raise HTTPError("http://desk", self.config.status, "the service is broken", None, None)
+            raise StatusError(self.config.status)
 
     async def judge(self, answer):
         if answer.startswith("wrong") and self.config.judges_only_right:

@@ -6,9 +6,9 @@ import traceback
 from collections import Counter
 from contextvars import ContextVar
 from functools import partial
-from urllib.error import HTTPError
 
 from executor.tasks.tools.result import EnvironmentFailed
+from tests.support.desk import StatusError
 from tests.support.whole_system.books import Books
 from tests.support.whole_system.faults import EPISODE_FAULT_RATE
 
@@ -17,10 +17,7 @@ _LONGEST_OUTAGE_S = 160
 HANG = "hang"
 _ERRORS = [
     *(ConnectionRefusedError, ConnectionResetError, EnvironmentFailed, RuntimeError, TimeoutError, HANG),
-    *(
-        partial(HTTPError, "http://service", status, hdrs=None, fp=None)
-        for status in (400, 401, 429, 500, 503)
-    ),
+    *(partial(StatusError, status) for status in (400, 401, 429, 500, 503)),
 ]
 CURRENT = ContextVar("scene")
 """Libra builds the environment from its config, so that mock finds its scene here."""

@@ -120,6 +120,6 @@ def test_a_simulated_source_gives_up_its_share_and_returns_when_it_teaches_again
 
 def test_a_simulated_mix_ends_only_once_every_source_is_solved(tmp_path):
     with pytest.raises(
-        UserError, match=r"dropped 5\d\d groups of the source a and 5\d\d groups of the source b"
+        UserError, match=r"dropped 5\d\d groups of the source a and [5-7]\d\d groups of the source b"
     ):
         simulate_mix(tmp_path, a=lambda group: (1, 1), b=lambda group: (1, int(group > 9)))

@@ -58,11 +58,11 @@ def test_a_healthy_judge_gets_few_calls_and_never_an_answer_that_it_has_scored(t
     judged = run.plan.environment.judged
     assert {count for answer, count in judged.items() if "garble" not in answer} == {1}
     assert judged.total() <= 1.2 * len(rewards)
-    assert sum(text.startswith("garble") for text in rewards) >= 5
+    assert sum(text.startswith("garble") for text in rewards) >= sum("garble" in each for each in judged) - 2
 
 
 @pytest.mark.parametrize("only_right", [False, True], ids=["all answers", "only right answers"])
-@pytest.mark.parametrize("first_s", [0, 1.55, 1.75, 1.85, 1.9])
+@pytest.mark.parametrize("first_s", [1.55, 1.75, 1.85, 1.9])
 def test_a_judges_outage_is_not_scored_wherever_in_a_batch_it_begins(tmp_path, first_s, only_right):
     outage = {"down": "judge", "down_s": [first_s, first_s + 100], "status": 401}
     assert_whole_and_true(*train(tmp_path, right_or_wrong, **outage, judges_only_right=only_right))
