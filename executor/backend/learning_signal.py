@@ -55,9 +55,7 @@ class EmptyBatches:
             self.error = self.reason
 
     def _explain(self, episodes: Sequence[Episode]) -> UserError:
-        problem = (
-            f"{self.count} train steps in a row ({self.gap.num_groups:,} groups) had nothing to learn from: "
-        )
+        problem = f"{self.count} train steps in a row had nothing to learn from, in {self.gap.num_groups:,} groups: "
         endings = Counter(episode.ending for episode in episodes)
         if not self.has_equal_rewards and endings.keys() & self._overlong.mask_endings:
             return UserError(

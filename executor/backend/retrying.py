@@ -11,6 +11,7 @@ from executor.backend.evidence import Caller, tick
 from executor.backend.outages import now_s
 from executor.backend.stepping import NextTurn, Result, Stepper, tool_stage
 from executor.backend.tool_evidence import Tool, ToolUse
+from executor.backend.tool_trials import judge_tool_error
 from executor.backend.trials import Trial, Trials, reward_level
 from executor.tasks.environments.base import ToolCall
 from executor.tasks.environments.failures import UNREPEATABLE, failure_of
@@ -124,7 +125,7 @@ class Retrying:
         for tool, use in course.tool_errors:
             if tool.decide(use) is False:
                 continue
-            if failure := await self._trials.judge_tool_error(tool, use, partial(self._is_live, episode)):
+            if failure := await judge_tool_error(self._trials, tool, use, partial(self._is_live, episode)):
                 return replace(report, failure=failure, group_input=None, retry=None)
         return await report.retry() if report.retry else report
 

@@ -4,7 +4,7 @@ Such a call is never repeated, because it may have had an effect. The evidence i
 down if more episodes got that error in a row than its usual rate explains.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -62,10 +62,15 @@ class ToolUse:
 
 
 class Tool(Service):
-    """The live evidence about one tool of an environment."""
+    """The live evidence about one tool of an environment.
+
+    Attributes:
+        num_outages: How often each group has been found to have met an outage of the tool.
+    """
 
     def __init__(self) -> None:
         super().__init__()
+        self.num_outages = Counter[GroupId]()
         self._last: ToolUse | None = None
         self._undecided: list[ToolUse] = []
         self._usual = deque[ErrorKey](maxlen=WINDOW)

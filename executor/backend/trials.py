@@ -6,7 +6,7 @@ group is sampled again, which brings fresh calls. docs/reference/rewards.md give
 """
 
 import asyncio
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -14,10 +14,10 @@ from typing import Final
 
 from executor.backend.evidence import NEARLY_ALL, Caller, ErrorKey, Service, Span, error_key, tick
 from executor.backend.outages import Outages, Wait, now_s
-from executor.backend.tool_evidence import Tool, ToolUse
+from executor.backend.tool_evidence import Tool
 from executor.tasks.environments.faults import DECLARED, INFRASTRUCTURE
 from executor.tasks.outcomes import START, TOOL, UNDECIDED, Cause, Failure, Report
-from libra.core.ids import Ending, GroupId, TrajectoryId
+from libra.core.ids import Ending, TrajectoryId
 
 _CHANCE: Final = 1e-4
 """The probability below which a round of failed retries is not put down to chance."""
@@ -29,9 +29,9 @@ _DOUBT_FRACTION: Final = 0.4
 _SHORT_DOUBT_S: Final = 5.0
 _LIKELY_EPISODES: Final = 4
 """The number of episodes with one error in a row that makes an outage likely."""
-_NUM_SCOUTS: Final = 3
+NUM_SCOUTS: Final = 3
 """The number of groups whose fresh calls confirm an outage."""
-_MAX_DELAY_S: Final = 8.0
+MAX_DELAY_S: Final = 8.0
 _MAX_MOVES: Final = 8
 _MAX_TOOLS: Final = 256
 _MAX_SHOWN: Final = 8
@@ -46,7 +46,6 @@ class Trials:
 
     def __init__(self, outages: Outages, version: Callable[[], int] = int) -> None:
         self.outages, self.version = outages, version
-        self._num_in_outages = Counter[GroupId]()
         self._services = defaultdict[tuple[str, str], Service](Service)
         self._tools: dict[tuple[str, str], Tool] = {}
         self._running = defaultdict[str, set[TrajectoryId]](set)
@@ -83,56 +82,10 @@ class Trials:
         with self.outages.waiting(failure) as wait:
             yield wait
 
-    async def judge_tool_error(
-        self, tool: Tool, use: ToolUse, is_wanted: Callable[[], bool]
-    ) -> Failure | None:
-        """Wait until it is known whether a tool was down during a failed call. If so, return the episode's failure.
-
-        Only fresh calls can show that a tool is back, so one waiting group after another is sampled again.
-
-        Raises:
-            OutageError: If the tool stays down.
-        """
-        assert use.failure is not None
-        failure, caller = use.failure, use.caller
-        with self.waiting(failure) as wait:
-            while tool.decide(use) is None and is_wanted():
-                streak, looks_down = tool.streak, tool.looks_down(use)
-                self._stop_if_down(tool, caller, failure, is_live=streak is use.streak)
-                if not self.num_running(caller.source):
-                    given_up = tool.given_up_before(caller, self.version())
-                    was_up = given_up is not None and streak.after > given_up
-                    if not looks_down and (was_up or tool.is_usual(use.error)):
-                        tool.settle(use, was_down=False)
-                        break
-                    if wait.waited_s >= self.short_doubt_s and now_s() >= streak.next_scout_s:
-                        streak.next_scout_s = now_s() + min(_MAX_DELAY_S, self.doubt_s)
-                        is_own = streak.groups == {caller.group_id} and failure.kind != INFRASTRUCTURE
-                        has_lasted = given_up is not None and now_s() - streak.began_s >= self.doubt_s
-                        return self.give_up(tool, failure, drops=is_own and has_lasted)
-                await wait.pause(is_likely_outage=looks_down)
-        return self.after_tool_outage(tool, use) if use.was_down else None
-
-    def after_tool_outage(self, tool: Tool, use: ToolUse) -> Failure | None:
-        """Return the failure of an episode whose call met an outage, or None if its own group caused the errors."""
-        assert use.failure is not None
-        group_id = use.caller.group_id
-        if self._num_in_outages[group_id] and tool.groups_around(use) == {group_id}:
-            return None
-        self._num_in_outages[group_id] += 1
-        # A limit on the repeats lets `max_failure_rate` stop a run whose tool only ever works for a moment.
-        return _given_up(use.failure, drops=self._num_in_outages[group_id] > _NUM_SCOUTS)
-
-    def _stop_if_down(self, tool: Tool, caller: Caller, failure: Failure, *, is_live: bool) -> None:
-        streak = tool.streak
-        is_confirmed = len(streak.groups) > 1 or failure.kind == INFRASTRUCTURE
-        if is_live and is_confirmed and streak.scouts and caller.started > streak.scouts[-1]:
-            self.outages.require_not_over(failure, streak.began_s)
-
     def give_up(self, service: Service, failure: Failure, *, drops: bool) -> Failure:
         """Return the failure with which a group is sampled again, or else dropped, so that fresh calls follow."""
         service.note_given_up(error_key(failure), self.version())
-        return _given_up(failure, drops=drops)
+        return given_up(failure, drops=drops)
 
     @property
     def doubt_s(self) -> float:
@@ -145,7 +98,8 @@ class Trials:
         return min(_SHORT_DOUBT_S, self.doubt_s)
 
 
-def _given_up(failure: Failure, *, drops: bool) -> Failure:
+def given_up(failure: Failure, *, drops: bool) -> Failure:
+    """Return the failure that drops an episode unscored, or else has its group sampled again."""
     if drops:
         return replace(failure, cause=Cause.MACHINE, given_reward=None)
     return Failure(failure.message, UNDECIDED, cause=Cause.MACHINE, ending=Ending.INTERRUPTED)
@@ -205,11 +159,11 @@ class Trial:
                     if verdict := self._count(result, began, now_s() - began_s, was_up):
                         return verdict
                 elif (moves := self._num_moves + 1) > _MAX_MOVES:
-                    return _given_up(result, drops=True)
+                    return given_up(result, drops=True)
                 else:
                     self._num_moves = moves
                     self._begin(result, began)
-        return _given_up(self._failure, drops=True)
+        return given_up(self._failure, drops=True)
 
     def _count(self, failure: Failure, began: int, took_s: float, was_up: bool) -> Failure | None:
         """Count a failed retry, and return the failure with its cause once chance is ruled out."""
@@ -227,7 +181,7 @@ class Trial:
         if was_up:
             self._delay_s = min(0.01 * 2 ** min(self._num_in_round, 8), 1.0)
         else:
-            longest_s = _MAX_DELAY_S * (1 if self._is_likely_outage() else 4)
+            longest_s = MAX_DELAY_S * (1 if self._is_likely_outage() else 4)
             self._delay_s = min(max(0.1, self._delay_s * (1.5 if is_transient else 3)), longest_s)
         is_enough = (self._num_in_round if is_transient else self._num_retries) >= _MIN_RETRIES
         if not (was_up and (is_enough or self._round_s >= _QUICK_S)):
@@ -250,7 +204,7 @@ class Trial:
             return self._is_known()
         if service.has_worked_since(self._failed):
             return True
-        if self._expects_calls() or len(streak.new_groups) >= _NUM_SCOUTS:
+        if self._expects_calls() or len(streak.new_groups) >= NUM_SCOUTS:
             return False
         # Two outages will hardly both begin with the last calls of one train step.
         again = service.given_up_before(self._caller, trials.version())
@@ -296,7 +250,7 @@ class Trial:
         is_scout = bool(streak.scouts) and caller.started > streak.scouts[0]
         is_widespread = len(streak.groups) > 1 or failure.kind == INFRASTRUCTURE
         is_down = is_silent and (
-            len(streak.new_groups) >= _NUM_SCOUTS or (is_widespread and (is_scout or not self._can_resample))
+            len(streak.new_groups) >= NUM_SCOUTS or (is_widespread and (is_scout or not self._can_resample))
         )
         if is_down and NEARLY_ALL * trials.num_running(caller.source) <= sum(
             map(len, streak.episodes.values())
@@ -308,7 +262,7 @@ class Trial:
         is_due = waited_s >= doubt_s and not self._expects_calls()
         if may_defer:
             return failure if is_due or waited_s >= limit_s else None
-        if is_due and (len(streak.scouts) < _NUM_SCOUTS or waited_s >= limit_s):
+        if is_due and (len(streak.scouts) < NUM_SCOUTS or waited_s >= limit_s):
             return trials.give_up(self._service, failure, drops=drops)
         return None
 

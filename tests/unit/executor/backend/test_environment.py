@@ -45,6 +45,7 @@ class Place:
         self.episode = Episode(4, 1, 0, self.port._environment.tasks[0])
         self.port.open(self.episode)
         self.store.add(self.episode)
+        self.port.note_admitted(self.episode)
 
     def _spawn(self, work, name):
         task = self.loop.create_task(work, name=name)
