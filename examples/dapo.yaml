@@ -3,6 +3,8 @@
 base_config: ../configs/dapo_math_cmlfq_qwen3_4b.yaml
 name: dapo
 description: DAPO on DAPO-Math-17K, with dynamic sampling, a length penalty and mini-batches, on 24 GPUs.
+workload:
+  environment: {data_path: ../data/dapo-math-17k.parquet} # unless DAPO_MATH_PATH names it
 policies:
   training: {dynamic_sampling: true}
 executor:

@@ -1,7 +1,7 @@
 # On-policy GRPO of a coding agent on one node of H100. Simulator and executor both take this file.
 # A simulation draws turns, lengths and tool times from a fit to recorded runs of mini-swe-agent on Terminal-Bench.
 # Its sandboxes start as fast as that benchmark's do from prebuilt images.
-# A real run repairs generated repositories, unless you give it R2E-Gym's: docs/how-to/containers.md.
+# A real run needs R2E-Gym's data set and images: docs/how-to/containers.md.
 name: coding_agent
 hardware_config: H100
 cluster: {num_nodes: 1, gpus_per_node: 8}
@@ -17,7 +17,7 @@ heterogeneous_rollout:
   max_model_len: 40960
 workload:
   kind: environment
-  environment: {kind: r2e_gym, num_tasks: 10, max_turns: 45, sandbox: {max_concurrent: 64}}
+  environment: {kind: r2e_gym, max_turns: 45, sandbox: {max_concurrent: 64}}
   simulated: {kind: preset, preset: terminal_agent_prebuilt, max_context_tokens: 40960}
 executor:
   model_path: Qwen/Qwen3-8B

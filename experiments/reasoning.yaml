@@ -1,5 +1,5 @@
 # On-policy GRPO on one node of H100, with long-tailed answers. Simulator and executor both take this file.
-# Export DAPO_MATH_PATH for a real run; without a data set, it solves generated toy problems.
+# A real run needs a data set such as DAPO-Math-17K, in workload.environment.data_path or DAPO_MATH_PATH.
 name: reasoning
 hardware_config: H100
 cluster: {num_nodes: 1, gpus_per_node: 8}
@@ -15,7 +15,7 @@ heterogeneous_rollout:
   max_model_len: 40960
 workload:
   kind: environment
-  environment: {kind: dapo_math, tool: checker, dialogue: {max_turns: 2}, num_tasks: 64} # a wrong answer gets a second try
+  environment: {kind: dapo_math, tool: checker, dialogue: {max_turns: 2}} # a wrong answer gets a second try
   simulated: {kind: preset, preset: dapo_math}
 executor:
   model_path: Qwen/Qwen3-8B

@@ -2,7 +2,7 @@
 # Source: examples/train/thunder_agent in NovaSky-AI/SkyRL at a9564572e, whose 40 steps took 8.84 hours.
 # The recipe publishes no lengths, so a simulation draws them from a fit to another coding agent's runs.
 # docs/studies/search.md lists the differences from the recipe.
-# A real run repairs generated repositories, unless you give it R2E-Gym's: docs/how-to/containers.md.
+# A real run needs R2E-Gym's data set and images: docs/how-to/containers.md.
 name: skyrl_r2e_gym
 description: SkyRL's R2E-Gym recipe; Qwen3-32B on 40 H100, of which 32 train.
 hardware_config: H100
@@ -25,7 +25,7 @@ heterogeneous_rollout:
 cost: {train: {skip_equal_rewards: false}} # SkyRL also trains on groups whose rewards are all equal.
 workload:
   kind: environment
-  environment: {kind: r2e_gym, num_tasks: 256, max_turns: 25, sandbox: {max_concurrent: 256}}
+  environment: {kind: r2e_gym, max_turns: 25, sandbox: {max_concurrent: 256}}
   simulated: {kind: preset, preset: terminal_agent_prebuilt, max_context_tokens: 32768}
 executor:
   model_path: Qwen/Qwen3-32B

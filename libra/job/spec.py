@@ -466,10 +466,14 @@ class Spec:
         return self.instances is not None and self.train_gpus is not None
 
     @property
+    def asks_for_generated_tasks(self) -> bool:
+        """Whether the task's settings ask for generated toy problems, with a key such as `num_tasks`."""
+        return self.environment is not None and asks_for_generated_tasks(self.environment.environment)
+
+    @property
     def needs_data(self) -> bool:
         """Whether the task lacks its dataset, and the job does not ask for generated toy problems instead."""
-        is_asked = self.environment is not None and asks_for_generated_tasks(self.environment.environment)
-        return lacks_data(self.task) and not is_asked and not self.executor.playback
+        return lacks_data(self.task) and not self.asks_for_generated_tasks and not self.executor.playback
 
     def size(self, name: str) -> int:
         """Return a top-level count such as `batch_size`, or the schema's default if it is unset."""

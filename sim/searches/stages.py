@@ -22,6 +22,7 @@ from sim.searches.confirming import Confirmed, FreshSeeds, SameData
 from sim.searches.cost_range import GainRange, gain_range
 from sim.searches.files import write_result, write_setup
 from sim.searches.halving import Round
+from sim.searches.launching import training_sentence
 from sim.searches.progress import Progress
 from sim.searches.racing import Race, Raced
 from sim.searches.report import baseline_name, confirm, described_winner, overview_of
@@ -253,17 +254,14 @@ def _launch_of(space: Space, winner: Setup, trainable: Setup | None) -> dict[str
         path. The path is filled in later, because the user may move the search's directory.
     """
     given, simulating = space.given, "To simulate the winner, run `libra run {}`."
-    training = f"`libra executor {'submit' if given.experiment.cluster.num_nodes > 1 else 'run'} {{}}`"
     if not given.executor.model_path:
         return {"sentence": f"{simulating} Training needs executor.model_path and tasks.", "file": BEST_FILE}
     if trainable is not None:
-        return {
-            "sentence": f"To train the best setup that the executor can, run {training}.",
-            "file": TRAINABLE_FILE,
-        }
+        sentence = training_sentence(given, "the best setup that the executor can")
+        return {"sentence": sentence, "file": TRAINABLE_FILE}
     if _obstacle(space, winner) is not None:
         return {"sentence": f"{simulating} The executor cannot train it.", "file": BEST_FILE}
-    return {"sentence": f"To train the winner, run {training}.", "file": BEST_FILE}
+    return {"sentence": training_sentence(given, "the winner"), "file": BEST_FILE}
 
 
 def _with_direct_sync(ranking: Sequence[Setup]) -> Iterator[Setup]:

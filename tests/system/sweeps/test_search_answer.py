@@ -75,7 +75,7 @@ def test_the_output_fits_one_screen_and_a_log_shows_the_expected_time_and_the_st
     ]
     places = [next(n for n, line in enumerate(lines) if mark in line) for mark in marks]
     assert places == sorted(places)
-    assert f"libra executor run {found.job}" in lines[-2]
+    assert f"{found.job} needs data: name R2E-Gym's data set in workload.environment.data_path" in lines[-2]
 
 
 def test_the_output_and_the_report_name_the_preset(agent):
