@@ -15,6 +15,7 @@ case "$1 $2" in
 exec*)
     cat >/dev/null; echo '{started}'
     case "$*" in
+    *"-printf"*) printf %s {listing} ;;
     *"base64 -w 0"*) echo {tests} ;;
     *"tar -xz"*) printf '=== short test summary info ===\\nPASSED r2e_tests/test_1.py::test_value\\n' ;;
     esac ;;
@@ -28,7 +29,8 @@ def write_program(folder, start="true", always=""):
     with tarfile.open(fileobj=archive, mode="w:gz") as files:
         files.addfile(tarfile.TarInfo("run_tests.sh"))
     tests = base64.b64encode(archive.getvalue()).decode()
-    script = _SCRIPT.format(always=always, start=start, started=STARTED, tests=tests)
+    listing = base64.b64encode(b"d 0\0.\0").decode()
+    script = _SCRIPT.format(always=always, start=start, started=STARTED, tests=tests, listing=listing)
     apptainer.write_program(folder / "apptainer", script)
     return folder
 

@@ -5,7 +5,6 @@ from collections.abc import Mapping
 from typing import Final
 
 from executor.tasks.repos.outcomes import read_outcomes
-from executor.tasks.repos.workspaces import STARTED
 
 _MISSING_NAME: Final = re.compile(
     r"(?:cannot import name |module '[\w.]+' has no attribute |No module named '\w+\.)(?!.*-packages)"
@@ -30,5 +29,5 @@ def wait_for_the_repair(output: str) -> bool:
 
 def last_words(output: str) -> str:
     """Return the last exception message in the test output, or else its last line."""
-    lines = _ERROR.findall(output) or output.replace(STARTED, "").strip().splitlines() or ["nothing"]
+    lines = _ERROR.findall(output) or output.strip().splitlines() or ["nothing"]
     return lines[-1].strip()[:_SHOWN_CHARACTERS]

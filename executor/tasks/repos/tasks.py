@@ -25,6 +25,8 @@ _ISSUE = re.compile(r"\[ISSUE\](.*?)\[/ISSUE\]", re.DOTALL)
 _IMAGE_TESTS: Final = "python -m pytest -q"
 IMAGE_HIDDEN_TESTS: Final = "/bin/bash run_tests.sh"
 LOCAL_TESTS: Final = "python3 -m unittest"
+_WRITTEN_AT: Final = 1e9
+"""The modification time of every generated file. Grading finds the agent's edits by a different one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +54,7 @@ class Files:
             file = target / path
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(text, encoding="utf-8")
+            os.utime(file, (_WRITTEN_AT, _WRITTEN_AT))
 
     def archive(self) -> bytes:
         """Return the files as a gzipped tar archive. Raises OSError on failure."""

@@ -39,7 +39,7 @@ class Site:
             place: RepoWorkspace = ContainerWorkspace(self.runtime, image)
         else:
             assert repository is not None
-            place = LocalWorkspace(self._sandbox, self._workspaces.new(), repository)
+            place = LocalWorkspace(self._sandbox, self._workspaces, repository)
         self._places.add(place)
         return place
 

@@ -4,18 +4,20 @@ import asyncio
 import os
 import shutil
 import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
+from executor.tasks.repos.grading_copy import run_hidden_tests
 from executor.tasks.repos.history import EMPTY, REPLACE_HISTORY, detach_histories
 from executor.tasks.repos.tasks import Files
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
 from executor.tasks.tools.sandbox import Sandbox
-from executor.tasks.tools.workspace import Workspace, remove_tree
+from executor.tasks.tools.workspace import Workspaces
 from libra.core.ids import ToolStatus
 
-TESTS_OUTPUT_BYTES: Final = 1 << 22
-"""The output limit for hidden tests. It is large because the output is never shown and the summary comes last."""
 UNBUFFERED: Final = "export PYTHONUNBUFFERED=1; "
 """A prefix for agent commands that disables Python's buffering, so that a killed program's output is not
 lost.
@@ -25,7 +27,7 @@ Hidden tests stay buffered, because their prints would otherwise break up unitte
 _RUN: Final = UNBUFFERED + 'cd repo && exec /bin/sh -c "$1"'
 STARTED: Final = "[libra:started]"
 """A marker printed before a command, to distinguish a command that failed from one that never ran."""
-_TEST: Final = f"""echo '{STARTED}'; cp -a "$0/." . && cd repo && tar -xz && exec /bin/sh -c "$1" """
+_EXECUTE: Final = f"""echo '{STARTED}'; cd repo && exec /bin/sh -c "$1" """
 _PREPARE_S: Final = 600.0
 _FULL_DISK_BYTES: Final = 1 << 20
 _VARIABLES: Final = {
@@ -37,8 +39,8 @@ _VARIABLES: Final = {
 class RepoWorkspace(Protocol):
     """A workspace that contains one episode's repository and runs commands in it.
 
-    A command has finished when `run` returns. Hidden tests are present only while `test` runs them, so
-    commands from `run` do not find them. Nothing remains once the workspace is closed or garbage-collected.
+    A command has finished when `run` returns. Hidden tests run in another workspace, so commands from `run`
+    never find them. Nothing remains once the workspace is closed or garbage-collected.
     """
 
     async def open(self) -> str:
@@ -50,7 +52,7 @@ class RepoWorkspace(Protocol):
         ...
 
     async def test(self, tests: Files | None, command: str, time_limit_s: float) -> ToolResult:
-        """Run `command` with the hidden tests added to the repository's files.
+        """Run `command` on the hidden tests and the agent's changes, without those to the test runner's files.
 
         Args:
             tests: The hidden tests, or None for those that came with the container image.
@@ -68,9 +70,10 @@ class RepoWorkspace(Protocol):
 class LocalWorkspace:
     """An episode's workspace that is a copy of `repository` in its own sandboxed folder."""
 
-    def __init__(self, sandbox: Sandbox, workspace: Workspace, repository: Files) -> None:
+    def __init__(self, sandbox: Sandbox, workspaces: Workspaces, repository: Files) -> None:
         self._sandbox = sandbox
-        self._workspace = workspace
+        self._workspaces = workspaces
+        self._workspace = workspaces.new()
         self._repository = repository
 
     async def open(self) -> str:
@@ -106,32 +109,40 @@ class LocalWorkspace:
         )
 
     async def test(self, tests: Files | None, command: str, time_limit_s: float) -> ToolResult:
-        """Run the hidden tests in a temporary copy of the workspace, so the agent can continue in the original.
+        """Run the hidden tests in a new workspace that gets the agent's changes, so the agent can continue here.
 
-        The original is read-only meanwhile, so that the agent's code cannot copy the tests into it.
+        This workspace is read-only meanwhile, so that the agent's code cannot copy the tests into it.
         """
         assert tests is not None
         archive = await asyncio.to_thread(tests.archive)
-        original = self._unlocked()
-        graded = original.with_name(f"{original.name}-graded")
+        graded = LocalWorkspace(self._sandbox, self._workspaces, self._repository)
         try:
-            graded.mkdir()
-            result = await self._sandbox.run(
-                ("/bin/sh", "-c", _TEST, str(original), command),
-                stdin=archive,
-                time_limit_s=time_limit_s,
-                folder=graded,
-                readable=(str(original),),
-                variables=_VARIABLES,
-                output_limit_bytes=TESTS_OUTPUT_BYTES,
-            )
-            if STARTED not in result.payload:
-                raise EnvironmentFailed(f"the sandbox did not start: {' '.join(result.payload.split())}")
-            if result.exit_code and shutil.disk_usage(original).free < _FULL_DISK_BYTES:
-                raise EnvironmentFailed(f"{original}: the disk is full; free it or set TMPDIR")
-            return result
+            if problem := await graded.open():
+                raise EnvironmentFailed(problem)
+            beside = partial(graded._execute, readable=(str(self._unlocked()),))
+            return await run_hidden_tests(self._execute, beside, archive, command, time_limit_s)
         finally:
-            await asyncio.shield(asyncio.to_thread(remove_tree, graded))
+            await asyncio.shield(asyncio.to_thread(graded.close))
+
+    async def _execute(
+        self, command: str, stdin: bytes, limit_s: float, shown_bytes: int, readable: Sequence[str] = ()
+    ) -> ToolResult:
+        folder = self._unlocked()
+        result = await self._sandbox.run(
+            ("/bin/sh", "-c", _EXECUTE, "sh", command),
+            stdin=stdin,
+            time_limit_s=limit_s,
+            folder=folder,
+            readable=readable,
+            variables=_VARIABLES,
+            output_limit_bytes=shown_bytes,
+        )
+        _, started, payload = result.payload.partition(f"{STARTED}\n")
+        if not started:
+            raise EnvironmentFailed(f"the sandbox did not start: {' '.join(result.payload.split())}")
+        if result.exit_code and shutil.disk_usage(folder).free < _FULL_DISK_BYTES:
+            raise EnvironmentFailed(f"{folder}: the disk is full; free it or set TMPDIR")
+        return replace(result, payload=payload)
 
     def _unlocked(self) -> Path:
         """Return the workspace's folder with its permissions restored, which the agent may have changed."""

@@ -272,7 +272,8 @@ class Sandbox:
         config, clock = self.config, asyncio.get_running_loop().time
         called_s = clock()
         limit_s = time_limit_s or config.time_limit_s
-        limits = OutputLimits(output_limit_bytes or config.output_limit_bytes, config.flood_limit_bytes)
+        shown_bytes = output_limit_bytes or config.output_limit_bytes
+        limits = OutputLimits(shown_bytes, max(shown_bytes, config.flood_limit_bytes))
         isolation = await self._find_isolation()
         if not is_trusted:
             self._require_confinement(isolation)

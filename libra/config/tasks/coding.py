@@ -101,7 +101,7 @@ class R2EGymConfig:
     """End and grade an episode whose next prompt is longer than this; 0 means no limit."""
     stop_reward: float = 0.0
     """If positive, run the hidden tests after each `test` call, and end the episode once the reward reaches
-    this value. It needs `backend: local`, which hides the tests from later turns.
+    this value. It excludes writable `container.folders`, through which an agent could read the tests.
     """
     partial_credit: bool = False
     """Reward the fraction of hidden tests with the expected outcome; false requires all."""

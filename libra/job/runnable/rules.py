@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from libra.config.launchers import abilities_of
-from libra.config.tasks.coding import R2EGymConfig
+from libra.config.tasks.coding import R2EGymConfig, folders_of
 from libra.config.unchecked import origin_at
 from libra.core.errors import Key, Location, UserError, changed
 from libra.cost.hardware import Model, find_model
@@ -286,12 +286,14 @@ def _check_has_data(spec: Spec) -> None:
 
 
 def _check_tests_stay_hidden(spec: Spec) -> None:
-    """A container runs the hidden tests beside the agent's files, which can keep a copy for a later turn."""
-    if isinstance(task := spec.task, R2EGymConfig) and task.stop_reward and task.backend != "local":
-        raise spec.error(
-            "workload.environment.stop_reward",
-            f"{task.stop_reward:g} lets an agent read the hidden tests with backend {task.backend}; leave it out",
-        )
+    """The agent's code runs beside the hidden tests, and could copy them into a folder that all containers share."""
+    if isinstance(task := spec.task, R2EGymConfig) and task.stop_reward:
+        for folder in (each for each in folders_of(task.container) if each.mode == "rw"):
+            raise spec.error(
+                "workload.environment.stop_reward",
+                f"{task.stop_reward:g} lets an agent read the hidden tests through the writable folder "
+                f"{folder.host}; leave it out, or remove :rw in container.folders",
+            )
 
 
 def _check_has_trainer(resolved: Resolved) -> None:

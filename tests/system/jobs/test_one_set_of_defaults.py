@@ -211,10 +211,10 @@ def test_a_new_run_refuses_stop_reward_where_it_shows_the_hidden_tests(tmp_path,
     repair_task(tmp_path)
     rows = tmp_path / "d.jsonl"
     write_rows(rows, [json.loads(rows.read_text()) | {"docker_image": "org/image"}])
-    with pytest.raises(
-        UserError, match=f"stop_reward: 1 lets an agent read the hidden tests with backend {backend}"
-    ):
-        check_folder(plan_with(tmp_path, task | {"backend": backend}), tmp_path / "run", fresh=False)
+    task |= {"backend": backend, "container": {"folders": ["/srv/read", "/srv/shared:rw"]}}
+    with pytest.raises(UserError, match=r"stop_reward: 1 lets an agent read .* folder /srv/shared;"):
+        check_folder(plan_with(tmp_path, task), tmp_path / "run", fresh=False)
+    task["container"]["folders"].pop()
     check_folder(plan_with(tmp_path, task), tmp_path / "run", fresh=False)
 
 

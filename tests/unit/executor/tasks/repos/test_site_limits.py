@@ -54,7 +54,7 @@ def test_without_network_namespaces_the_check_names_the_key_and_its_price(mocked
 def test_the_retry_without_cgroups_needs_no_dbus(mocked, tmp_path):
     environment = mocked(f"echo >>{tmp_path}/tries; {DEAD_BUS}")
     assert [run_commands(environment, "true")[0] for _ in range(2)] == [1, 1]
-    assert len((tmp_path / "tries").read_text()) == 3
+    assert len((tmp_path / "tries").read_text()) == 1 + 2 * 2  # An episode starts two containers.
 
 
 @pytest.mark.parametrize("is_in_job", [False, True])
