@@ -20,7 +20,7 @@ import pandas as pd
 from executor.api.job_folder import JobFolder
 from executor.api.job_model import JobModel
 from executor.api.trl_objects import TrlArguments, plain
-from executor.tasks.datasets.loading import data_files, load
+from executor.tasks.datasets.loading import load
 from executor.tasks.rewards.worker import in_trls_form
 from libra.config.document import apply_overrides
 from libra.config.executor.trainer import Traits
@@ -32,6 +32,7 @@ from libra.core.errors import Function, Key, Location, Part, Subject, UserError,
 from libra.job.planned_file import absolute_yaml
 from libra.job.resolved import origins_of
 from libra.migrations.tree import value_of
+from libra.system.tables.folders import data_files
 from libra.usercode.snapshot import SUFFIX, capture, identity
 
 _SURPRISING_TRL_DEFAULTS: Final = (

@@ -6,7 +6,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, cast
 
-from executor.tasks.datasets.loading import data_files, held_out_path, split_notes
 from executor.tasks.environments.base import Environment, Task
 from executor.tasks.environments.registry import BUILT_IN, PLACE, EnvironmentEntry, find_environment
 from executor.tasks.prompts.oversized import most_characters
@@ -16,6 +15,7 @@ from libra.config.tasks.registry import merged
 from libra.core.errors import Key, UserError
 from libra.core.streams import stream
 from libra.migrations.run_folder import Sampling
+from libra.system.tables.folders import data_files, held_out_path, split_notes
 
 _BLOCK: Final = ("executor", "evaluation")
 

@@ -6,6 +6,7 @@ import zipfile
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,10 +14,12 @@ from libra.core.errors import UserError
 from libra.cost.hardware import Model, catalogue_name_of_hub_id, config_keys
 from libra.cost.model_config import ModelConfig, is_hub_id, is_model_path
 from libra.system.hub_retries import retried
+from libra.system.outputs import cache_folder
 from libra.system.tables.names import items_of
 
 _first_cache: ContextVar[Path | None] = ContextVar("first_cache", default=None)
 
+_TOKENIZER: Final = "tokenizer.json"
 _REQUIRED_WEIGHTS: Final = ("self_attn.", "mlp.")
 """The weight name fragments that every draft model must have.
 
@@ -56,6 +59,30 @@ def model_folder(name: str, base: Path) -> Path | None:
     repo_id, _, revision = name.partition("@")
     with suppress(ValueError):  # The hub's client rejects some names.
         return None if catalogue_name_of_hub_id(name) else cached_snapshot(repo_id, revision or None)
+    return None
+
+
+def tokenizer_file(name: str, base: Path) -> Path | None:
+    """Return a model's `tokenizer.json`, downloading it for a hub model, or None if it cannot be had."""
+    if not is_hub_id(name, base):
+        return file if (file := base / name / _TOKENIZER).is_file() else None
+    repo_id, _, revision = name.partition("@")
+    with suppress(ValueError):  # The hub's client rejects some names.
+        if (snapshot := cached_snapshot(repo_id, revision or None)) and (snapshot / _TOKENIZER).is_file():
+            return snapshot / _TOKENIZER
+    return _downloaded_tokenizer(repo_id, revision or None)
+
+
+@lru_cache
+def _downloaded_tokenizer(repo_id: str, revision: str | None) -> Path | None:
+    import huggingface_hub as hub
+
+    with suppress(Exception):  # The hub client's errors have no common base class.
+        # In the hub's own cache, this file would mark an incomplete snapshot as complete.
+        options: dict[str, Any] = {"revision": revision, "cache_dir": cache_folder("tokenizers")}
+        if isinstance(path := hub.try_to_load_from_cache(repo_id, _TOKENIZER, **options), str):
+            return Path(path)
+        return Path(retried(lambda: hub.hf_hub_download(repo_id, _TOKENIZER, **options)))  # pyright: ignore[reportUnknownMemberType]
     return None
 
 

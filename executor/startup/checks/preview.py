@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from executor.startup.checks.context import longest_choice, require_room
 from executor.startup.plan import RunPlan
 from executor.startup.tasks import HostsPrograms
 from executor.tasks.environments.base import End, Environment, Observation, Task, ToolCall, call_tool
@@ -32,6 +33,8 @@ from executor.tasks.tools.result import EnvironmentFailed
 from libra.config.executor.block import ExecutorConfig
 from libra.core.errors import Key, UserError
 from libra.core.streams import stream
+from libra.job.deriving.context import PROMPT_TOKENS
+from libra.workloads.prompt_lengths import Longest
 
 _ANSWER_FORMATS: Final = (
     "{}",
@@ -291,7 +294,8 @@ def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
     trial = Trial(plan.environment, experiment.seed, plan.config.tool_timeout_s, tokens)
     # TRL gives every prompt the full completion length, so warn its users about prompts that get less.
     room = plan.config.sampling.max_new_tokens if plan.trainer.grpo.convention == "trl" else 1
-    survey = _PromptScan(trial, tokens, experiment.heterogeneous_rollout.max_model_len, room)
+    context, longest = experiment.heterogeneous_rollout.max_model_len, longest_choice(plan.resolved)
+    survey = _PromptScan(trial, tokens, context, room, longest)
     trial.run(survey.look)
     for problem, place in survey.problems.items():
         raise UserError(f"{problem} (first in {place})")
@@ -304,7 +308,23 @@ def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
             raise UserError(f"{kind}: {first}")
         counts = f"{len(survey.faults):,} of {survey.num_opened:,} tasks tried"
         _skip_or_refuse(plan, f"{kind}: {first} ({counts})")
+    if longest:
+        _check_chosen_context(plan, tokens, survey)
     _report_lengths(survey, plan)
+
+
+def _check_chosen_context(plan: RunPlan, tokens: ChatTokens, survey: "_PromptScan") -> None:
+    """Raise UserError unless the longest prompts of training and evaluation get their whole answers."""
+    resolved, config = plan.resolved, plan.config
+    scans = [(survey, config.sampling, plan.environment_kind)]
+    if held_out := plan.splits.held_out:
+        trial = Trial(held_out.environment, resolved.experiment.seed, config.tool_timeout_s, tokens)
+        scan = _PromptScan(trial, tokens, survey.limit, longest_tokens=longest_choice(resolved))
+        trial.run(scan.look)
+        scans.append((scan, config.evaluation.sampling(config.sampling), held_out.source))
+    for scan, sampling, source in scans:
+        turn_tokens = sampling.bounded(scan.rules.max_tokens, scan.rules.stop).max_new_tokens
+        require_room(resolved, scan.lengths, turn_tokens, source)
 
 
 def _skip_or_refuse(plan: RunPlan, problem: str) -> None:
@@ -352,16 +372,25 @@ def _report_lengths(survey: "_PromptScan", plan: RunPlan) -> None:
 class _PromptScan:
     """A scan of the tasks' initial prompts for length problems and errors.
 
+    Args:
+        longest_tokens: If not 0, also measure the prompts that are probably the longest below this limit.
+
     Attributes:
         too_long: Overlong prompts' token counts, by task index.
         faults: Why each failed task did not start.
         problems, warnings: Each chat template error or warning, with the first place in the data that caused it.
         oversized: The tasks too large to tokenize.
         cramped: The lengths of prompts that leave fewer than `room` tokens for the response.
+        lengths: The token counts of all measured prompts.
     """
 
-    def __init__(self, trial: Trial, tokens: ChatTokens, limit: int, room: int = 1) -> None:
+    def __init__(
+        self, trial: Trial, tokens: ChatTokens, limit: int, room: int = 1, longest_tokens: int = 0
+    ) -> None:
         self._trial, self._tokens, self.limit, self.room = trial, tokens, limit, room
+        self._longest_tokens = longest_tokens
+        self.rules = trial.environment.turn_rules
+        self.lengths: set[int] = set()
         self.oversized: list[int] = []
         self.cramped: list[int] = []
         self.too_long: dict[int, int] = {}
@@ -375,6 +404,7 @@ class _PromptScan:
         # is tokenized only if it has enough bytes to be too long, or a new sequence of roles.
         added_tokens = 0
         shapes: set[tuple[object, ...]] = set()
+        unmeasured = Longest[int](self._longest_tokens)
         environment = self._trial.environment
         tasks = (
             environment.tasks[:_NUM_AGENTS] if isinstance(environment, HostsPrograms) else environment.tasks
@@ -384,10 +414,11 @@ class _PromptScan:
             shape = (bool(_tools(task)), *((each.role, *each.extra) for each in task.messages))
             is_new = shape not in shapes
             shapes.add(shape)
-            may_be_long = (
-                len(self.too_long) == index or added_tokens + _num_bytes(task) + self.room > self.limit
-            )
+            text = _bytes_of(task)
+            may_be_long = len(self.too_long) == index or added_tokens + len(text) + self.room > self.limit
             if not (is_sample or is_new or may_be_long):
+                if self._longest_tokens and added_tokens + len(text) > PROMPT_TOKENS:
+                    unmeasured.add(text, index)
                 continue
             self.num_opened += 1
             length = await self._measure(index, task, is_new)
@@ -401,6 +432,9 @@ class _PromptScan:
                 self.too_long[index] = length
             elif length and length + self.room > self.limit:
                 self.cramped.append(length)
+        for index in unmeasured.items()[: _NUM_SLOW_RESETS if self._trial.is_slow else None]:
+            await self._measure(index, tasks[index], False)
+            self.faults.pop(index, None)
 
     async def _measure(self, index: int, task: Task, is_new: bool) -> int:
         """Return the token count of a task's initial prompt, or 0 if it cannot be tokenized.
@@ -419,6 +453,7 @@ class _PromptScan:
                     self.problems.setdefault(problem, _place(task, index))
                 for warning in self._tokens.prompt_warnings(prompt) if is_new else ():
                     self.warnings.setdefault(warning, _place(task, index))
+                self.lengths.add(length)
                 return length
         except BaseException as error:
             self.faults[index] = fault_of(error)
@@ -440,7 +475,7 @@ def _tools(task: Task) -> object:
     return getattr(task, "tools", ())
 
 
-def _num_bytes(task: Task) -> int:
+def _bytes_of(task: Task) -> bytes:
     texts = [message.content for message in task.messages] or [str(task.text)]
     texts += [str(each) for each in (_tools(task), *(message.extra for message in task.messages)) if each]
-    return sum(len(text.encode("utf-8", "replace")) for text in texts)
+    return "".join(texts).encode("utf-8", "replace")

@@ -41,6 +41,7 @@ from executor.tasks.prompts.written_calls import is_closed, without_thoughts
 from executor.tasks.tools.python_tool import run_python
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox
+from libra.config.tasks import prompt_columns
 from libra.config.tasks.coding import CodeAgentConfig
 from libra.config.tasks.parts import ColumnsConfig
 from libra.core.ids import Ending, ToolStatus
@@ -94,7 +95,7 @@ class CodeAgent:
 
     def _read(self, row: Row) -> tuple[Task, ProgramTask]:
         """Parse a dataset row into a prompt and a programming task. A chat-format question is sent unchanged."""
-        column = "question_content" if row.has("question_content") else "question"
+        column = next(filter(row.has, prompt_columns.CODE_AGENT), "question")
         program = read_task(Row(row.values | {column: "?"}) if row.has(column) else row)
         task = read_prompt(ColumnsConfig(), row, (column,), chat=self.config.chat)
         return replace(task, solution=program.solution or task.solution), replace(program, question=task.text)

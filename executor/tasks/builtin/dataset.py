@@ -25,11 +25,11 @@ from executor.tasks.environments.task_data import (
 from executor.tasks.rewards.groups import GroupEnd
 from executor.tasks.rewards.weighted_rewards import WeightedRewards
 from executor.tasks.tools.result import ToolResult
+from libra.config.tasks import prompt_columns
 from libra.config.tasks.parts import Part
 from libra.config.tasks.questions import DatasetConfig
 from libra.core.errors import Key, UserError
 
-_PROMPTS: Final = ("prompt", "messages", "question", "problem")
 _ANSWERS: Final = ("answer", "ground_truth", "solution", "label")
 
 _MAX_BYTES_IN_MEMORY: Final = 2**23
@@ -98,7 +98,7 @@ class Dataset:
 
     def _task_of(self, row: Row) -> Task:
         columns = self.config.columns
-        task = read_prompt(columns, row, _PROMPTS, chat=self.config.chat is not False)
+        task = read_prompt(columns, row, prompt_columns.DATASET, chat=self.config.chat is not False)
         if self.config.chat is None and task.solution:
             raise BadRow(
                 "its chat ends with the assistant's message; remove that, or give the prompt as text"

@@ -35,6 +35,7 @@ from executor.tasks.tools.math_grader import MAX_ANSWER_CHARACTERS, MathGrader
 from executor.tasks.tools.python_tool import run_python
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox
+from libra.config.tasks import prompt_columns
 from libra.config.tasks.parts import DialogueConfig
 from libra.config.tasks.questions import DapoMathConfig, Gsm8kConfig
 from libra.core.ids import Ending, ToolStatus
@@ -115,7 +116,7 @@ class DapoMath(_MathProblems):
 
     def _task_of(self, row: Row) -> Task:
         columns = self.config.columns
-        task = read_prompt(columns, row, ("prompt", "problem", "messages"), chat=self.config.dialogue.chat)
+        task = read_prompt(columns, row, prompt_columns.DAPO_MATH, chat=self.config.dialogue.chat)
         if 0 < self.config.max_prompt_characters < len(task.text):
             raise LeftOut("too long")
         # A single message is the same task as its plain text.
@@ -180,7 +181,7 @@ def _task_of(config: Gsm8kConfig, row: Row) -> Task:
     if not (mark or may_be_bare) or not answer.strip():
         raise BadRow(f"{column} has no #### with a number after it")
     answer, *others = (answer.strip(),) if mark else accepted_answers(row, column)
-    task = read_prompt(columns, row, ("question", "prompt", "messages"), chat=config.dialogue.chat)
+    task = read_prompt(columns, row, prompt_columns.QUESTIONS, chat=config.dialogue.chat)
     meta = {**task.meta, "accepted": tuple(others)} if others else task.meta
     return replace(task, text=task.text.strip(), answer=answer, meta=meta)
 

@@ -30,6 +30,7 @@ from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.search.base import SearchBackend, search_tool
 from executor.tasks.tools.search.fts5 import Fts5Search, build_index
 from executor.tasks.tools.search.searxng import SearxngSearch
+from libra.config.tasks import prompt_columns
 from libra.config.tasks.questions import SearchR1Config
 
 INSTRUCTIONS: Final = (
@@ -108,5 +109,5 @@ def _backend(config: SearchR1Config) -> SearchBackend:
 def _task_of(config: SearchR1Config, row: Row) -> Task:
     columns = config.columns
     golden = row.texts(required_answer_column(columns, row, _ANSWERS))
-    task = read_prompt(columns, row, ("question", "prompt", "messages"), chat=config.dialogue.chat)
+    task = read_prompt(columns, row, prompt_columns.QUESTIONS, chat=config.dialogue.chat)
     return replace(task, text=task.text.strip(), answer=golden[0], meta={**task.meta, "golden": golden})

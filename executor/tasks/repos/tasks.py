@@ -7,7 +7,6 @@ give local folders.
 
 import io
 import os
-import re
 import shutil
 import tarfile
 from collections.abc import Mapping
@@ -20,8 +19,8 @@ from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.repos.history import history_folders
 from executor.tasks.repos.outcomes import read_expected
 from executor.tasks.tools.private import REPOSITORY, hide, private_paths
+from libra.workloads.prompt_lengths import issue_in
 
-_ISSUE = re.compile(r"\[ISSUE\](.*?)\[/ISSUE\]", re.DOTALL)
 _IMAGE_TESTS: Final = "python -m pytest -q"
 IMAGE_HIDDEN_TESTS: Final = "/bin/bash run_tests.sh"
 LOCAL_TESTS: Final = "python3 -m unittest"
@@ -116,8 +115,7 @@ def load_tasks(path: str, *, in_container: bool, skip_bad_rows: bool) -> Loaded[
 
 def read_task(row: Row, folder: Path, in_container: bool) -> RepairTask:
     """Parse a dataset row into a repair task, with paths relative to `folder`. Raises BadRow if invalid."""
-    issue = row.text("problem_statement")
-    tagged = _ISSUE.search(issue)
+    issue = issue_in(row.text("problem_statement"))
     try:
         expected = read_expected(row.text("expected_output_json"))
     except ValueError as error:
@@ -133,7 +131,7 @@ def read_task(row: Row, folder: Path, in_container: bool) -> RepairTask:
         tests, hidden = LOCAL_TESTS, LOCAL_TESTS
         image, (repository, hidden_files) = "", _local_files(row, folder)
     return RepairTask(
-        (tagged[1] if tagged else issue).strip(),
+        issue,
         expected,
         image,
         repository,

@@ -30,7 +30,7 @@ from libra.workloads.turn_table import TurnTableWorkload
 CONTEXT: Final = "heterogeneous_rollout.max_model_len"
 NEW_TOKENS: Final = "executor.sampling.max_new_tokens"
 PROMPT_TOKENS: Final = 2048
-"""The tokens reserved for the initial prompt when Libra chooses the context length."""
+"""The tokens reserved for the initial prompt in a chosen context, unless `prompt_room` finds longer ones."""
 _UNIT: Final = 1024
 _CHARACTERS_PER_TOKEN: Final = 3
 """The assumed characters per token, below the four of English because code and logs are denser."""
@@ -213,7 +213,7 @@ def _task_contexts(spec: Spec, table: RecordedSizes | None, new_tokens: int) -> 
     if limits.max_prompt_tokens:
         useful = min(useful, limits.max_prompt_tokens + turn_tokens)
     useful = max(useful, least, _table_context(spec, table) if table else 0)
-    longest = min(useful, longest_context(spec), spec.executor.trainer.max_seq_length_tokens or useful)
+    longest = min(useful, longest_trainable(spec))
     powers = (1 << exponent for exponent in reversed(range((longest - 1).bit_length())))
     return [longest, *(each for each in powers if each > least), *([least] if least < longest else [])]
 
@@ -265,6 +265,12 @@ def longest_context(spec: Spec) -> int:
         tokens for name in _names(spec) for pattern, tokens in _CONTEXTS.items() if re.search(pattern, name)
     )
     return _stated_context(spec) or next(known, _USUAL_CONTEXT)
+
+
+def longest_trainable(spec: Spec) -> int:
+    """Return the longest context that both the model and a given limit of the trainer allow."""
+    model_tokens = longest_context(spec)
+    return min(model_tokens, spec.executor.trainer.max_seq_length_tokens or model_tokens)
 
 
 def thinks(spec: Spec) -> bool:

@@ -18,6 +18,7 @@ from libra.job.deriving.context import (
     task_notes,
 )
 from libra.job.deriving.episodes import derive_episodes
+from libra.job.deriving.prompt_room import make_room_for_prompts
 from libra.job.deriving.table import RecordedSizes, derive_sizes, derive_tokenizer, played_table, table_of
 from libra.job.spec import Spec
 from libra.workloads.mix import SOURCES, MixWorkload, about_source, in_source
@@ -61,6 +62,7 @@ def derive_mix(spec: Spec, mix: MixWorkload, fits: Callable[[int], bool]) -> tup
     _choose_largest(spec, (CONTEXT, NEW_TOKENS), lambda own, name: derive_lengths(own, tables[name], fits))
     listed = ", ".join(f"{key}={value}" for key, value in sizes.items())
     notes, assumed = [f"note: chose {listed}; set any that differ in your job"] * bool(sizes), list[str]()
+    notes += make_room_for_prompts(spec, fits)
     for name in mix.sources:
         with _as_job(spec, name) as own:
             cut_at_model_limit(own)

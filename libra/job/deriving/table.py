@@ -287,7 +287,7 @@ def derive_tokenizer(spec: Spec) -> None:
         or not config.tidy
     ):
         return
-    found = next(_local_tokenizers(spec), None) if find_spec("tokenizers") else None
+    found = next(local_tokenizers(spec), None) if find_spec("tokenizers") else None
     if found is None:
         return
     path = spec.document.folder_of((*place, "path")) / config.path
@@ -310,7 +310,7 @@ def _has_token_counts(path: Path) -> bool:
     return set(TOKEN_COLUMNS) <= set(re.findall(r"\w+", stream.sample.partition("\n")[0]))
 
 
-def _local_tokenizers(spec: Spec) -> Iterator[Path]:
+def local_tokenizers(spec: Spec) -> Iterator[Path]:
     """Yield the model's tokenizer files from its folder or the hub cache, without downloading."""
     written = spec.document.tree.get("model_arch_config")  # Validation has replaced a mapping's `base`.
     base = spec.document.section(("model_arch_config",)).tree.get("base")

@@ -93,13 +93,16 @@ class TableFile:
                 return value
         raise self._empty()
 
-    def records(self, *, decode: bool = True) -> Generator[tuple[int, Any]]:
+    def records(
+        self, *, decode: bool = True, columns: Collection[str] | None = None
+    ) -> Generator[tuple[int, Any]]:
         """Yield (line or row number, record), with `Unreadable` in place of a malformed record.
 
         A record may be any JSON value. Empty CSV cells become None.
 
         Args:
             decode: Whether to parse CSV cells that contain a JSON object, or a list of objects or strings.
+            columns: The names or dotted paths that the caller needs. Only Parquet's records then lack the others.
 
         Raises:
             UserError: If the file itself is unreadable.
@@ -112,7 +115,9 @@ class TableFile:
                 else:
                     yield line, {name: read(cell) for name, cell in zip(header, row, strict=False) if name}
         elif self._stream.container == "parquet":
-            yield from enumerate(chain.from_iterable(map(_records_of, self._parquet_batches(None))), 1)
+            tops = (top_name(path, self.names) for path in columns or ())
+            batches = self._parquet_batches(None if columns is None else sorted(set(filter(None, tops))))
+            yield from enumerate(chain.from_iterable(map(_records_of, batches)), 1)
         else:
             read = _line_values if self._stream.container == "jsonl" else _document_values
             yield from _with_tables_unpacked(read(self._stream))

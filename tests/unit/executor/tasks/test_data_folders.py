@@ -6,8 +6,9 @@ import io
 import pandas as pd
 import pytest
 
-from executor.tasks.datasets.loading import load, split_notes
+from executor.tasks.datasets.loading import load
 from libra.core.errors import UserError
+from libra.system.tables.folders import split_notes
 
 FORMATS = (".jsonl", ".jsonl.gz", ".json", ".csv", ".tsv.gz", ".parquet")
 
