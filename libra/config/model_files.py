@@ -79,10 +79,13 @@ def _downloaded_tokenizer(repo_id: str, revision: str | None) -> Path | None:
 
     with suppress(Exception):  # The hub client's errors have no common base class.
         # In the hub's own cache, this file would mark an incomplete snapshot as complete.
-        options: dict[str, Any] = {"revision": revision, "cache_dir": cache_folder("tokenizers")}
-        if isinstance(path := hub.try_to_load_from_cache(repo_id, _TOKENIZER, **options), str):
-            return Path(path)
-        return Path(retried(lambda: hub.hf_hub_download(repo_id, _TOKENIZER, **options)))  # pyright: ignore[reportUnknownMemberType]
+        folder = cache_folder("tokenizers")
+        path = hub.try_to_load_from_cache(repo_id, _TOKENIZER, cache_dir=folder, revision=revision)
+        if not isinstance(path, str):
+            path = retried(
+                lambda: hub.hf_hub_download(repo_id, _TOKENIZER, cache_dir=folder, revision=revision)
+            )  # pyright: ignore[reportUnknownMemberType]
+        return Path(path)
     return None
 
 

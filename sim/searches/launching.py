@@ -3,6 +3,8 @@
 from typing import Final
 
 from libra.config.tasks.coding import R2EGymConfig
+from libra.job.choices import is_chosen
+from libra.job.deriving.context import CONTEXT
 from libra.job.resolved import Resolved
 from libra.job.spec import Spec
 from libra.workloads.mix import under_source
@@ -19,6 +21,8 @@ def training_sentence(job: Resolved, subject: str) -> str:
     for name, source in job.sources().items():
         if missing := _missing_data(source.spec, is_cluster):
             step = under_source(missing, name) if name else missing
+            if is_chosen(job.document, CONTEXT):  # The search's files state the context that it assumed.
+                step += f". Delete its {CONTEXT}, which then follows from the prompts"
             return f"To train {subject}, {{}} needs data: {step}."
     return f"To train {subject}, run `libra executor {'submit' if is_cluster else 'run'} {{}}`."
 

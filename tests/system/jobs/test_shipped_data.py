@@ -55,6 +55,13 @@ def test_the_quickstart_is_refused_until_it_gets_the_data_that_its_search_names(
     assert training_sentence(job, "the winner") == "To train the winner, run `libra executor submit {}`."
 
 
+def test_a_context_that_was_chosen_without_the_data_is_not_to_be_kept():
+    document = load_document(ROOT / "experiments/reasoning.yaml")
+    assert "max_model_len" not in training_sentence(resolve(document, {}), "it")
+    document.remove("heterogeneous_rollout.max_model_len")
+    assert "Delete its heterogeneous_rollout.max_model_len" in training_sentence(resolve(document, {}), "it")
+
+
 def task(**settings):
     return {"kind": "environment", "environment": settings}
 
