@@ -82,9 +82,8 @@ def _downloaded_tokenizer(repo_id: str, revision: str | None) -> Path | None:
         folder = cache_folder("tokenizers")
         path = hub.try_to_load_from_cache(repo_id, _TOKENIZER, cache_dir=folder, revision=revision)
         if not isinstance(path, str):
-            path = retried(
-                lambda: hub.hf_hub_download(repo_id, _TOKENIZER, cache_dir=folder, revision=revision)
-            )  # pyright: ignore[reportUnknownMemberType]
+            download: Any = hub.hf_hub_download  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
+            path = str(retried(lambda: download(repo_id, _TOKENIZER, cache_dir=folder, revision=revision)))
         return Path(path)
     return None
 
