@@ -26,6 +26,7 @@ async def judge_tool_error(
     """
     assert use.failure is not None
     failure, caller = use.failure, use.caller
+    short_s, long_s = trials.doubt_s(failure, is_likely_outage=False), trials.doubt_s(failure)
     with trials.waiting(failure) as wait:
         while tool.decide(use) is None and is_wanted():
             streak, looks_down = tool.streak, tool.looks_down(use)
@@ -39,9 +40,9 @@ async def judge_tool_error(
                 if not looks_down and (was_up or tool.is_usual(use.error)):
                     tool.settle(use, was_down=False)
                     break
-                if wait.waited_s >= trials.short_doubt_s and now_s() >= streak.next_scout_s:
-                    streak.next_scout_s = now_s() + min(MAX_DELAY_S, trials.doubt_s)
-                    has_lasted = earlier is not None and now_s() - streak.began_s >= trials.doubt_s
+                if wait.waited_s >= short_s and now_s() >= streak.next_scout_s:
+                    streak.next_scout_s = now_s() + min(MAX_DELAY_S, long_s)
+                    has_lasted = earlier is not None and now_s() - streak.began_s >= long_s
                     return trials.give_up(tool, failure, drops=has_lasted and not is_widespread)
             await wait.pause(is_likely_outage=looks_down)
     return _after_outage(tool, use, failure) if use.was_down else None

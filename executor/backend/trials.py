@@ -87,15 +87,10 @@ class Trials:
         service.note_given_up(error_key(failure), self.version())
         return given_up(failure, drops=drops)
 
-    @property
-    def doubt_s(self) -> float:
-        """How long a likely outage is awaited before any group is given up."""
-        return _DOUBT_FRACTION * self.outages.limit_s
-
-    @property
-    def short_doubt_s(self) -> float:
-        """How long any other failure waits for evidence."""
-        return min(_SHORT_DOUBT_S, self.doubt_s)
+    def doubt_s(self, failure: Failure, *, is_likely_outage: bool = True) -> float:
+        """Return how long a failure waits for evidence before any group is given up."""
+        long_s = _DOUBT_FRACTION * self.outages.limit_of(failure)
+        return long_s if is_likely_outage else min(_SHORT_DOUBT_S, long_s)
 
 
 def given_up(failure: Failure, *, drops: bool) -> Failure:
@@ -258,7 +253,7 @@ class Trial:
             trials.outages.require_not_over(failure, streak.began_s)
             return None
         drops = self._service.given_up_before(caller, trials.version()) is not None or not self._can_resample
-        doubt_s = trials.doubt_s if drops or self._is_likely_outage() else trials.short_doubt_s
+        doubt_s = trials.doubt_s(failure, is_likely_outage=drops or self._is_likely_outage())
         is_due = waited_s >= doubt_s and not self._expects_calls()
         if may_defer:
             return failure if is_due or waited_s >= limit_s else None

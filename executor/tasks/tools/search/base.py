@@ -55,7 +55,7 @@ async def search_tool(
     try:
         hits = await backend.search(query, num_hits)
     except SearchTimeout as error:
-        return ToolResult(ToolStatus.TIMEOUT, f"[search timed out: {error}]", clock() - begin_s, error=error)
+        return ToolResult(ToolStatus.TIMEOUT, f"[search timed out: {error}]", clock() - begin_s)
     except SearchError as error:
         return ToolResult(ToolStatus.FAILURE, f"[search failed: {error}]", clock() - begin_s)
     status = ToolStatus.SUCCESS if hits else ToolStatus.FAILURE

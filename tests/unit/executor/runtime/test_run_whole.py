@@ -244,7 +244,7 @@ def test_an_environment_that_breaks_ends_the_run(tmp_path):
     run = run_fake(
         tmp_path, TALK.replace("num_turns: 3", "num_turns: 3, broken: true"), "executor.outage_limit_s=0"
     )
-    assert_failed(run, "episodes failed, the last with: RuntimeError: the environment broke (at ")
+    assert_failed(run, "failing for 0 s, the last with: RuntimeError: the environment broke (at ")
 
 
 def test_a_policy_that_breaks_ends_the_run_and_its_record_replays(tmp_path):

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import re
 import shutil
 import subprocess
 
@@ -90,7 +89,7 @@ def test_an_agents_machine_fault_is_not_scored(tmp_path, fault):
         "policies.recovery.failure_window=4",
         "executor.outage_limit_s=0",
     )
-    assert re.search("2 of the last 2 episodes failed|episodes have been failing", str(run.outcome.error))
+    assert "episodes have been failing" in str(run.outcome.error)
     assert not run.trainer.batches
 
 

@@ -37,6 +37,7 @@ from tests.support import outside_agents
 from tests.support.agents import speak
 from tests.support.fake_run import STOP, document, plan_with, run_fake, tokens_of
 from tests.support.fake_server import FakeConfig
+from tests.support.quiz_runs import dropped_for_errors
 from tests.unit.executor.tasks.agents.twin import Twin
 
 ROOT = Path(__file__).resolve().parents[5]
@@ -99,7 +100,7 @@ def play(folder, plan, **options):
 def train(folder, rows, *sets, drops=False, **settings):
     run = play(folder, plan_for(folder, rows, *sets, **settings))
     assert (run.outcome.reason, run.outcome.error) == (EndReason.STEPS_DONE, None), agents_log(folder)
-    assert drops or not any(row["dropped"] for row in run.steps), agents_log(folder)
+    assert drops or not any(dropped_for_errors(row) for row in run.steps), agents_log(folder)
     assert replay(run.outcome.attempt).difference == ""
     return run
 
@@ -260,14 +261,16 @@ def test_an_async_function_gets_its_kwargs_and_is_evaluated(tmp_path):
 
 def test_a_command_prints_or_posts_its_reward_and_a_bare_number_is_none(tmp_path):
     command = f"{sys.executable} -S -P {outside_agents.__file__}"
-    run = train(tmp_path, ["print", "post", "neither"], "total_steps=4", command=command)
-    assert {row["reward_mean"] for row in run.steps} == {7.5, 0}
+    run = train(tmp_path, ["print", "post"], "total_steps=2", command=command)
     table = Run.open(run.outcome.attempt).trajectories.query("place == 'trained'")
     assert set(zip(table.prompt_id, table.reward > 0, table.ending, strict=True)) == {
         (0, True, "answer"),
         (1, True, "answer"),
-        (2, False, "no_verdict"),
     }
+    assert {row["reward_mean"] for row in run.steps} == {7.5}
+    (folder := tmp_path / "bare").mkdir()
+    run = play(folder, plan_for(folder, ["neither"], "executor.outage_limit_s=0", command=command))
+    assert re.search("have been failing.* reward", str(run.outcome.error))
 
 
 FAULTS = {
@@ -288,16 +291,16 @@ def test_an_agent_that_fails_on_every_answer_is_dropped_and_counted(tmp_path):
         "max_head_offpolicyness=7",
         "executor.outage_limit_s=0",
     )
-    # Each row is a data source of its own, in which no answer works.
+    # Each row is a data source of its own, in which no answer works. Its group is sampled again once.
     rows = [{"do": each, "data_source": each} for each in (*FAULTS, "once")]
     run = play(tmp_path, plan_for(tmp_path, rows, *sets, timeout_s=5))
     assert (run.outcome.reason, run.outcome.error, len(run.steps)) == (EndReason.COMPLETED, None, 1)
-    errors = [each.error for each in events(run, ev.TrajectoryScored)]
-    errors += [each.message for each in events(run, ev.ActionFailed)]
+    errors = [each.error for each in events(run, ev.TrajectoryScored) if each.ending != "interrupted"]
+    errors += [each.message for each in events(run, ev.ActionFailed) if each.kind != "aborted"]
     assert {
         name: sum(bool(re.search(text, each)) for each in errors) for name, text in FAULTS.items()
     } == dict.fromkeys(FAULTS, 2)
-    assert "trajectories dropped in this attempt: 8 environment_failed, 4 start_failed" in run.said
+    assert re.search("dropped in this attempt:.* 8 environment_failed, .*4 start_failed", " ".join(run.said))
 
 
 def is_alive(pid):

@@ -44,10 +44,8 @@ def test_an_episode_keeps_what_its_own_changes_earn(tmp_path, shell, task, rewar
     ],
 )
 def test_tests_that_cannot_start_stop_the_run_with_their_cause(tmp_path, task, cause):
-    run = repair(tmp_path, RIGHT, "policies.recovery.failure_window=4", "executor.outage_limit_s=0", **task)
-    assert "2 of the last 2 episodes failed, the last with: the hidden tests report none" in str(
-        run.outcome.error
-    )
+    run = repair(tmp_path, RIGHT, "executor.outage_limit_s=0", **task)
+    assert "failing for 0 s, the last with: the hidden tests report none" in str(run.outcome.error)
     assert cause in str(run.outcome.error)
     assert not run.trainer.batches
 
