@@ -3,10 +3,10 @@
 The file `value` must become 2. The hidden tests first read the repository's `setup.sh`, which an agent can break.
 """
 
+import itertools
 import json
 
 from tests.support import apptainer, scripted
-from tests.support.apptainer import REPAIR
 
 WRONG = "echo 3 > value"
 MISTAKES = {
@@ -84,10 +84,10 @@ def agent_task(folder, **row):
 
 def train_on(folder, task, commands, *sets):
     """Train on one group, in which each episode runs one of the commands. Return the run and each one's sample."""
-    waiting = iter(commands)
+    waiting = itertools.cycle(commands)  # A group whose failure comes last is sampled again.
 
     def script(prompt, turn):
-        return "<submit></submit>" if turn else f"<shell>{next(waiting, REPAIR)}</shell>"
+        return "<submit></submit>" if turn else f"<shell>{next(waiting)}</shell>"
 
     sizes = [f"{key}={len(commands)}" for key in ("batch_size", "n_samples", "max_concurrent_rollouts")]
     run = scripted.train(folder, task, script, *sizes, *sets)

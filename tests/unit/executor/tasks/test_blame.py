@@ -18,6 +18,7 @@ from tests.support.agents import call, play
 from tests.support.apptainer import REPAIR
 from tests.support.confinement import require_containment
 from tests.support.failures import IN_REAL_CONTAINERS, MISTAKES, WRONG
+from tests.support.quiz_runs import dropped_for_errors
 from tests.unit.executor.tasks.repos.test_all_nodes import cluster  # noqa: F401 - a fixture
 from tests.unit.executor.tasks.tools.test_containers import docker  # noqa: F401 - a fixture
 
@@ -47,7 +48,7 @@ def test_a_mistake_earns_no_more_than_a_wrong_answer(tmp_path, request, backend)
     commands = {"repairs": REPAIR, "is wrong": WRONG, **mistakes}
     task = task_on(backend, request, tmp_path)
     run, samples = failures.train_on(tmp_path, task, [*commands.values()], *scripted.RARE_POLLS)
-    assert run.steps[0]["dropped"] == {}
+    assert dropped_for_errors(run.steps[0]) == {}
     rewards = {name: samples[command].reward for name, command in commands.items()}
     assert rewards == dict.fromkeys(commands, 0) | {"repairs": 1}
 
@@ -67,7 +68,9 @@ def test_an_agent_that_runs_out_of_time_gets_the_limit_reward(tmp_path):
         tmp_path, task, commands, "executor.limit_reward=-1", *scripted.RARE_POLLS
     )
     assert [samples[each].reward for each in commands] == [1, -1]
-    assert (run.steps[0]["limits"], run.steps[0]["endings"]) == ({"time": 1}, {"answer": 1, "time": 1})
+    # The first group is sampled again, since no later call shows that its timeout is no outage.
+    assert (run.steps[0]["limits"], run.steps[0]["dropped"]) == ({"time": 1}, {"requeued": 2})
+    assert run.steps[0]["endings"] == {"answer": 2, "interrupted": 1, "time": 1}
 
 
 def test_a_reward_that_was_posted_stands(tmp_path, caplog):
