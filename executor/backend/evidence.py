@@ -93,6 +93,11 @@ class Streak:
     next_scout_s: float = 0.0
     closed_by: Span | None = None
 
+    @property
+    def num_episodes(self) -> int:
+        """The number of episodes that failed, counting one with several errors for each of them."""
+        return sum(map(len, self.episodes.values()))
+
 
 class Service:
     """The live evidence about one stage of a data source's episodes, such as their start, a tool or their reward.

@@ -59,6 +59,8 @@ class Referee:
     ) -> list[Report]:
         """Return the episodes' reports after examining their failures and scoring the group. Sets no outcome.
 
+        Once one episode needs its group to be sampled again, the others' reports are left as they are.
+
         Args:
             state: TRL's `trainer_state`, for the reward functions.
             is_wanted: Returns false once the group has been dropped.
@@ -67,8 +69,8 @@ class Referee:
         reports = [each.report for each in group if each.report]
         for number, report in enumerate(reports):
             reports[number] = report = await report.retry() if report.retry else report
-            if report.failure and report.failure.ending in SAMPLED_AGAIN and can_resample:
-                return [Report(failure=report.failure)] * len(reports)
+            if _is_sampled_again(report) and can_resample:
+                return reports
         judged = [each for each in reports if each.group_input]
         scoring = GroupScoring(self.trials, state, is_wanted, can_resample)
         scored = iter(await scoring.score(judged) if judged else ())
@@ -88,6 +90,10 @@ class Referee:
         )
         for episode, report in zip(episodes, reports, strict=True):
             self.settle(episode, report, min(lowest, self._lowest_rewards.get(source_of(episode), 0.0)))
+
+
+def _is_sampled_again(report: Report) -> bool:
+    return report.failure is not None and report.failure.ending in SAMPLED_AGAIN
 
 
 def lowest_reward_of(episodes: Sequence[Episode]) -> float:
@@ -126,6 +132,8 @@ class CompleteGroups:
         reports = await self._referee.final_reports(
             waiting, state, lambda: any(each.trajectory_id in self._store for each in waiting)
         )
+        if again := [number for number, each in enumerate(reports) if _is_sampled_again(each)]:
+            waiting, reports = [waiting[again[0]]], [reports[again[0]]]
         self._referee.settle_group(waiting, reports, lowest_reward_of(members))
         self._scoring.discard(group_id)
         for each, report in zip(waiting, reports, strict=True):

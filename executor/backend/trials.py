@@ -247,13 +247,14 @@ class Trial:
         is_down = is_silent and (
             len(streak.new_groups) >= NUM_SCOUTS or (is_widespread and (is_scout or not self._can_resample))
         )
-        if is_down and NEARLY_ALL * trials.num_running(caller.source) <= sum(
-            map(len, streak.episodes.values())
-        ):
+        if is_down and NEARLY_ALL * trials.num_running(caller.source) <= streak.num_episodes:
             trials.outages.require_not_over(failure, streak.began_s)
             return None
         drops = self._service.given_up_before(caller, trials.version()) is not None or not self._can_resample
         doubt_s = trials.doubt_s(failure, is_likely_outage=drops or self._is_likely_outage())
+        if failure.kind == DECLARED and streak.num_episodes == 1 and self._service.num_worked:
+            # It would be dropped on any evidence, and is not worth its whole group.
+            drops, doubt_s = True, trials.doubt_s(failure, is_likely_outage=False)
         is_due = waited_s >= doubt_s and not self._expects_calls()
         if may_defer:
             return failure if is_due or waited_s >= limit_s else None

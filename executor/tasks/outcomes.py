@@ -167,7 +167,11 @@ def ending_of(report: Report) -> str:
         # With more tokens, the model might have answered.
         cut_off_by = report.cut_off_by if report.reason in ("", Ending.TURNS) else ""
         ending = report.grader_ending or report.full or cut_off_by or report.reason or Ending.ANSWER
-    elif failure.limit and failure.cause is Cause.MODEL and failure.given_reward is None:
+    elif (
+        failure.limit
+        and failure.given_reward is None
+        and (failure.cause is Cause.MODEL or failure.kind == failure.limit)
+    ):
         ending = (report.cut_off_by if failure.limit == Ending.TOKENS else "") or failure.limit
     else:
         ending = failure.ending or (Ending.NO_VERDICT if failure.stage == REWARD else Ending.FAILED)

@@ -118,4 +118,5 @@ def test_an_outside_agent_has_one(tmp_path, row, settings, ending):
     plan = test_agents.plan_for(
         tmp_path, [row], "workload.max_prompts=1", "executor.outage_limit_s=0", **settings
     )
-    assert recorded(test_agents.play(tmp_path, plan)) == {ending}
+    # A group in which nothing works is sampled again once.
+    assert recorded(test_agents.play(tmp_path, plan)) - {"interrupted"} == {ending}

@@ -81,9 +81,9 @@ def test_evaluation_repeats_a_failed_episode_and_then_counts_it(tmp_path, failin
 
 def test_a_service_that_stays_down_in_an_evaluation_stops_the_run(tmp_path, monkeypatch):
     use_virtual_time(monkeypatch)
-    run = run_fake(tmp_path, flaky(where=""), evaluation(episodes=[], where="tool"), limit_s=300)
-    assert "have been failing for 180 s, the last with: tool: the service is down" in str(run.outcome.error)
-    assert not (run.root / "eval.jsonl").exists()
+    with pytest.raises(UserError, match="failing for 180 s, the last with: tool: the service is down"):
+        run_fake(tmp_path, flaky(where=""), evaluation(episodes=[], where="tool"), limit_s=300)
+    assert not (tmp_path / "run/eval.jsonl").exists()
 
 
 def test_prompts_that_do_not_fit_are_skipped_and_counted(tmp_path):

@@ -78,7 +78,7 @@ def test_given_rewards_keep_their_meaning(tmp_path):
 def test_each_source_has_its_own_lowest_reward_and_a_resume_keeps_it(tmp_path, monkeypatch):
     use_virtual_time(monkeypatch)
     task = quiz(tmp_path, sources=["a", "b"])
-    groups = ["-3", "1"], ["2", "5"], ["1", "raises"], ["2", "raises"]
+    groups = ["-3", "1"], ["2", "5"], ["raises", "1"], ["raises", "2"]
     train_on(tmp_path, task, *groups, sets=["total_steps=2"])
     progress = json.loads((tmp_path / "run/checkpoints/step-000002/progress.json").read_text())
     assert progress["lowest_rewards"] == {"a": -3}
