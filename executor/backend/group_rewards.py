@@ -72,7 +72,7 @@ class GroupScoring:
         """Return the episodes' reports, each with a reward or a failure."""
         call = await self._first_call(reports)
         failure = await self._examine(call, may_defer=True)
-        if failure and failure.given_reward is None and failure.cause is not Cause.MACHINE:
+        if failure and failure.given_reward is None and failure.ending not in SAMPLED_AGAIN:
             results = await self._without_culprits(reports, call)
         else:
             results = await self._concluded(call, failure)

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from executor.backend.environment import RealEnvironment
-from executor.backend.outages import Outages
+from executor.backend.outages import OutageError, Outages
 from executor.backend.referee import Referee, lowest_reward_of
 from executor.backend.trials import Trials
 from executor.engines.attempts import Attempts
@@ -25,10 +25,11 @@ from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Interrupted, TurnRunner, kept_part
 from executor.monitoring.held_out import HeldOut
 from executor.storage.checkpoints import Progress
+from executor.tasks.environments.data_source import source_of
 from executor.tasks.environments.lifetime import OpenEpisodes
 from executor.tasks.environments.mixed import parts_of, source_at
 from executor.tasks.episodes import Episode, EpisodeStore
-from executor.tasks.outcomes import Dropped
+from executor.tasks.outcomes import Dropped, Rewarded
 from executor.tasks.prompts.chat import ChatTokens
 from executor.tasks.rewards.groups import Schedule
 from libra.config.executor.block import ExecutorConfig
@@ -213,6 +214,18 @@ class _Evaluation:
         self.over = asyncio.Event()
         self.problem = _NO_ENGINE
 
+    def play_again_beside(self, failed: Episode) -> None:
+        """Queue the best and the worst task of a failed episode's source again, since its trial needs fresh calls."""
+        rewards = {
+            index: each.reward
+            for index, each in self.played.items()
+            if isinstance(each.outcome, Rewarded) and source_of(each) == source_of(failed)
+        }
+        ranked = sorted(rewards, key=rewards.__getitem__)
+        for index in dict.fromkeys(ranked[:1] + ranked[-1:]):
+            del self.played[index]
+            self.waiting.put_nowait(index)
+
 
 class Evaluator:
     """Runs periodic held-out evaluations on the rollout engines.
@@ -349,10 +362,16 @@ class Evaluator:
                 for worker in workers:
                     worker.cancel()
         except ExceptionGroup as errors:  # Any other error ends the run.
-            self.stop()
             first: BaseException = errors
             while isinstance(first, BaseExceptionGroup):
                 first = first.exceptions[0]
+            if isinstance(
+                first, OutageError
+            ):  # This model may break its grader. Training tells if it is down.
+                evaluation.problem = str(first)
+                evaluation.over.set()
+                return
+            self.stop()
             raise first from first.__cause__
 
     async def _work(self, evaluation: _Evaluation, replica: RealReplica) -> None:
@@ -362,7 +381,9 @@ class Evaluator:
             try:
                 episode = await self._player.play(index, replica.client, replica.attempts)
                 evaluation.failures[index] += bool(episode.error) and not episode.is_undecided
-                if not episode.error or evaluation.failures[index] >= _MAX_TRIES:
+                if episode.is_undecided:
+                    evaluation.play_again_beside(episode)
+                elif not episode.error or evaluation.failures[index] >= _MAX_TRIES:
                     # If this task is cancelled while scoring, another task reruns the last episode.
                     if len(played) + 1 == self._player.num_episodes:
                         await self._player.settle([*played.values(), episode], evaluation.version)

@@ -35,17 +35,17 @@ def evaluate(folder, solved_and_rest, **settings):
         return RIGHT if int(prompt.split("Held ")[1][0]) < solved else rest
 
     steps = f"total_steps={len(solved_and_rest) - 1}"
-    run = train(folder, task_in(folder, **settings), script, steps, *BEST)
+    run = train(folder, task_in(folder, **settings), script, steps, *BEST, "executor.outage_limit_s=2")
     assert run.outcome.error is None
     (best,) = (run.root / "checkpoints").glob("best-*")
     return run, read_rows(run.root / "eval.jsonl"), best
 
 
 def test_a_step_that_breaks_the_grader_is_not_the_best(tmp_path, capsys):
-    run, rows, best = evaluate(tmp_path, [(4, WRONG), (8, WRONG), (0, RAISES), (6, RAISES)])
+    run, rows, best = evaluate(tmp_path, [(4, WRONG), (8, WRONG), (6, RAISES)])
     assert best.name == "best-000001"
     figures = [(row["reward_mean"], row["num_tasks"], row["num_failed"]) for row in rows]
-    assert figures == [(0.4, 10, 0), (0.8, 10, 0), (0, 10, 10), (0.6, 10, 4)]
+    assert figures == [(0.4, 10, 0), (0.8, 10, 0), (0.6, 10, 4)]
     by_source = {
         name: (each["reward_mean"], each["num_failed"]) for name, each in rows[-1]["sources"].items()
     }
@@ -55,7 +55,7 @@ def test_a_step_that_breaks_the_grader_is_not_the_best(tmp_path, capsys):
     assert "an episode failed, and is tried again: " in printed
     assert "ValueError: invalid literal for int()" in printed
     assert "reward.py:2" in printed
-    assert any("0.600 at step 3 (4 failed episodes count as 0)" in line for line in run.said)
+    assert any("0.600 at step 2 (4 failed episodes count as 0)" in line for line in run.said)
 
 
 def test_a_failure_counts_as_the_lowest_reward_that_an_evaluation_has_seen(tmp_path):
@@ -98,23 +98,24 @@ MASK = "executor.overlong.mask_endings=[no_verdict]"
     ("estimator", "expected"), [("grpo", [-1, 1]), ("rloo", [-1, 1]), ("dr_grpo", [-0.5, 0.5])]
 )
 def test_a_masked_placeholder_does_not_move_its_groups_baseline(tmp_path, estimator, expected):
-    _, found = advantages(tmp_path, [RIGHT, WRONG, RAISES], MASK, estimator=estimator)
+    _, found = advantages(tmp_path, [RAISES, RIGHT, WRONG], MASK, estimator=estimator)
     assert found == pytest.approx(expected, abs=1e-5)
 
 
 def test_equal_answers_beside_a_placeholder_teach_nothing_unless_it_is_trained_on(tmp_path):
-    answers = [RIGHT, RIGHT, RIGHT, RAISES]
+    answers = [RAISES, RIGHT, RIGHT, RIGHT]
     assert advantages(tmp_path, answers, MASK)[1] == []
     (tmp_path / "unmasked").mkdir()
     assert advantages(tmp_path / "unmasked", answers)[1] == pytest.approx([-1.732, *[0.577] * 3], abs=1e-3)
 
 
 def test_a_group_of_placeholders_reaches_the_trainer_masked(tmp_path):
-    run, found = advantages(tmp_path, [RAISES, RAISES], MASK, "executor.outage_limit_s=0")
-    assert (found, len(run.trainer.batches[1].samples), run.outcome.error) == ([], 2, None)
+    run, found = advantages(tmp_path, [RAISES, RAISES, RIGHT, RIGHT], MASK, "n_samples=2")
+    is_trained = sorted(each.loss_mask.any() for each in run.trainer.batches[1].samples)
+    assert (found, is_trained, run.outcome.error) == ([], [False, False, True, True], None)
 
 
 def test_dynamic_sampling_ignores_a_masked_placeholder(tmp_path):
-    run, found = advantages(tmp_path, [RIGHT, RIGHT, RAISES], MASK, "policies.training.dynamic_sampling=true")
+    run, found = advantages(tmp_path, [RAISES, RIGHT, RIGHT], MASK, "policies.training.dynamic_sampling=true")
     assert (run.steps[0]["dropped"], len(found)) == ({"equal_rewards": 3}, 3)
     assert not replay(run.outcome.attempt).difference

@@ -79,11 +79,14 @@ def test_evaluation_repeats_a_failed_episode_and_then_counts_it(tmp_path, failin
     assert (first["num_failed"], first["num_tasks"], first["num_too_long"]) == (num_failed, 4, 0)
 
 
-def test_a_service_that_stays_down_in_an_evaluation_stops_the_run(tmp_path, monkeypatch):
-    use_virtual_time(monkeypatch)
-    with pytest.raises(UserError, match="failing for 180 s, the last with: tool: the service is down"):
-        run_fake(tmp_path, flaky(where=""), evaluation(episodes=[], where="tool"), limit_s=300)
-    assert not (tmp_path / "run/eval.jsonl").exists()
+def test_an_evaluation_in_which_the_machine_fails_every_episode_has_no_result(tmp_path, capsys):
+    run = run_fake(
+        tmp_path, flaky(where=""), evaluation(episodes=[], where="tool"), "executor.outage_limit_s=0"
+    )
+    assert "step 3 was saved but not evaluated" in str(run.outcome.error)
+    assert (
+        "was abandoned: episodes have been failing for 0 s, the last with: tool: " in capsys.readouterr().err
+    )
 
 
 def test_prompts_that_do_not_fit_are_skipped_and_counted(tmp_path):

@@ -62,7 +62,7 @@ def test_environment_failed_drops_the_episode(tmp_path, form):
                    ["1", "-1", "1"], sets=["total_steps=2", SHORT_WAITS])  # fmt: skip
     trained = [sorted(rewards_by_answer(run, step)) for step in run.trainer.batches]
     assert trained == [["-1", "1"]] * 2
-    assert run.steps[1]["dropped"]["environment_failed"] == (3 if form == "group_reward" else 1)
+    assert run.steps[1]["dropped"]["environment_failed"] == 1
 
 
 def test_given_rewards_keep_their_meaning(tmp_path):
