@@ -65,8 +65,9 @@ class EpisodePlayer:
     ) -> None:
         self.lowest_reward: Callable[[], float] = float
         """Returns the lowest reward known from outside the evaluation, and at most 0."""
-        self._num_settled = 0
-        self._referee = Referee(Trials(outages, lambda: self._num_settled), config.limit_reward, {})
+        self.version = 0
+        """The version of the weights that is being evaluated."""
+        self._referee = Referee(Trials(outages, lambda: self.version), config.limit_reward, {})
         self._runner = TurnRunner(config.engines)
         self._open_episodes = open_episodes
         self._slots: asyncio.Semaphore | None = None
@@ -133,7 +134,6 @@ class EpisodePlayer:
         waiting = [episode for group in groups.values() for episode in group]
         reports = [report for task in tasks for report in task.result()]
         self._referee.settle_group(waiting, reports, min(self.lowest_reward(), lowest_reward_of(episodes)))
-        self._num_settled += 1
 
     def check_prompts(self) -> None:
         """Raise UserError if every evaluation prompt fills the context window.
@@ -334,7 +334,7 @@ class Evaluator:
             replica_id, WeightVersion(version), partial(self._run_on_replica, evaluation)
         )
         if holder is not None:
-            self._current = evaluation
+            self._current, self._player.version = evaluation, evaluation.version
             evaluation.holders.add(holder)
             holder.add_done_callback(partial(self._leave, evaluation))
 
