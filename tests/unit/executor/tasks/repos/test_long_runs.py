@@ -67,7 +67,11 @@ def test_a_real_fix_earns_1_and_half_of_it_0_with_either_set_of_tools(site, tmp_
             assert " passed" in results[-1].payload
 
 
-def test_a_thousand_episodes_grow_neither_the_home_folder_nor_the_driver(site):
+# A container's place takes over 1,000 bytes. Only many episodes show a leak of its name, which takes 71.
+@pytest.mark.parametrize(
+    ("first", "more", "bytes_each"), [(16, 48, 800), pytest.param(100, 900, 100, marks=pytest.mark.soak)]
+)
+def test_episodes_grow_neither_the_home_folder_nor_the_driver(site, first, more, bytes_each):
     environment = environment_of(site, write_image(site / "image"))
 
     async def after(count):
@@ -87,15 +91,13 @@ def test_a_thousand_episodes_grow_neither_the_home_folder_nor_the_driver(site):
         return in_home, len(os.listdir("/proc/self/fd")), tracemalloc.get_traced_memory()[0]
 
     async def both():
-        return await after(100), await after(900)
+        return await after(first), await after(more)
 
     tracemalloc.start()
     try:
         early, late = closing(environment, both())
     finally:
         tracemalloc.stop()
-    print(f"after 100 and 1,000 episodes: {early} and {late}")
+    print(f"after {first} and {first + more} episodes: {early} and {late}")
     assert late[:2] == early[:2]
-    assert (
-        late[2] - early[2] < 900 * 100
-    )  # A container's name alone takes 71 bytes, and its place over 1,000.
+    assert late[2] - early[2] < more * bytes_each
