@@ -69,6 +69,10 @@ _DIVERGED: Final = 2.0
 """The error ratio above which the fit falls back to its best iteration. A cost term estimated from too few
 turns can oscillate and diverge.
 """
+_MAX_PREEMPTED: Final = 0.1
+"""The largest fraction of preempted turns at which the cost terms are still fitted separately. A record does
+not say how long such a turn waited for KV cache, and the regression would count that wait as prefill time.
+"""
 _TERMS: Final = ("engine step", "sequence", "prefilled token", "resubmission")
 
 _Factors: TypeAlias = float | tuple[float, ...]
@@ -272,7 +276,7 @@ def _trainer_transitions(run: Run) -> Iterator[tuple[str, str, list[float], Mode
 class _Speed(NamedTuple):
     """The measured speed of the engines of one TP size in one run.
 
-    `step` is None if there were too few turns to fit the step time.
+    `step` is None if there were too few turns to fit the step time, or too many of them were preempted.
     """
 
     num_turns: int
@@ -357,8 +361,9 @@ def _speeds(run: Run, experiment: ExperimentConfig) -> dict[int, _Speed]:
         tokens = own["output_tokens"].to_numpy(np.float64)
         seconds = (own["finished_s"] - own["submitted_s"]).to_numpy() / tokens
         step = None
-        with suppress(UserError):
-            step = fit_steps(*tables, int(tp), costs[tp])
+        if (own["num_preemptions"] > 0).mean() <= _MAX_PREEMPTED:
+            with suppress(UserError):
+                step = fit_steps(*tables, int(tp), costs[tp])
         speeds[int(tp)] = _Speed(len(own), weighted_quantile(seconds, tokens, 0.5), step)
     return speeds
 

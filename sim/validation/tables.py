@@ -163,7 +163,7 @@ def _computed_groups(run: Run, experiment: ExperimentConfig) -> dict[int, Group]
     Groups that the trainer skips for having equal rewards are omitted. The shared prefix is based on the
     group's shortest initial prompt.
     """
-    turns: Any = run.turns
+    turns: Any = run.turns.sort_values(["turn", "attempt"])  # The table lists aborted attempts last.
     finished: Any = run.trajectories
     finished = finished[finished["place"].isin([Place.FINISHED, Place.TRAINING, Place.TRAINED])].set_index(
         "trajectory_id"

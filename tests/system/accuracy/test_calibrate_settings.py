@@ -117,7 +117,8 @@ CASES = {
         "trainer.attention": "unfused",
         "trainer.recompute": "selective",
     },
-    "engines that pause": COLOCATED | {"colocated_engines": "pause", "trainer.plan_memory": False},
+    "engines that pause": COLOCATED
+    | {"colocated_engines": "pause", "trainer.plan_memory": False, "hardware_config": "H200"},
     "memory plan": COLOCATED | {"trainer.plan_memory": True, "trainer.memory_plan_version": 2},
     "a study": COLOCATED
     | {
