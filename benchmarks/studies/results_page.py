@@ -204,7 +204,8 @@ def _method(cases: Sequence[Case], num_candidates: int) -> list[str]:
             {experiment.model_arch_config} on {experiment.cluster.num_gpus} GPUs, in groups of
             {experiment.n_samples}. The batch is {", ".join(f"{size} for {name}" for name, size in batches.items())}.
             Each baseline is the winner of `search --static`, which varies placement, TP size, concurrency and sync
-            mode. All three searches have {num_candidates} candidates. Their winners train on the same trajectories
+            mode. The baselines do not share prompts, although Libra's trainer does by default.
+            All three searches have {num_candidates} candidates. Their winners train on the same trajectories
             at the same staleness bound, on {len(cases[0].runs[STATIC])} seeds that no search used. Throughput is
             trained output tokens over the whole run. At half acceptance, the same winners run on one seed.
             Speculation uses `{engine.speculation.method}`.{fp8}"""
