@@ -154,7 +154,7 @@ def test_the_winner_of_a_search_names_its_sync_mode_and_is_not_behind_a_direct_s
         "--no-choices",
     )
     assert re.search(r"winner: .*, direct sync\n", said)
-    assert re.search(r"s a step: \S+ h and \S+ GPU-hours for 3 steps", said)
+    assert re.search(r"\n3 train steps take \S+ s and \S+ GPU-hours\n", said)
     assert for_simulator(Path("found/best.yaml").resolve()).experiment.cost.sync.mode == "direct"
     plain = (f"{ROLLOUT}.instances=[{{tp: 8, count: 4}}]", "executor.weight_sync.mode=direct", "seed=3")
     libra("run", REAL_JOB, *small, *plain, "--no-hint")

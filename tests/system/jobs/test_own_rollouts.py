@@ -229,7 +229,7 @@ def test_the_manuals_example_goes_from_a_table_to_a_job_file(table):
     assert len(found.ranking) > 5
     assert any("cmlfq_cost" in setup or "kv_aware" in setup for setup in found.ranking.index)
     assert len(set(found.confirmation["winner_tokens_per_s"])) > 1
-    assert "its trainer is" in str(found)
+    assert "its trainer is" in found.details()
     job = load_document(found.job).tree
     assert (job["n_samples"], job["batch_size"], job["total_steps"]) == (4, 16, 2)
     assert sorted(sim.run(found.job).trajectories.output_tokens) == sorted(table.output_tokens[:32])

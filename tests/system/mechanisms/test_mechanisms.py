@@ -46,9 +46,10 @@ def applied_plans(job, settings, seed=7):
 
 
 def test_a_plain_mis_split_is_mended_in_one_change_while_the_first_stragglers_run():
-    cut = {"sim.max_sim_s": 1200}
-    assert applied_plans(SEARCH_R1, cut) == [(4, 8, "4:4:4:4")]
-    ((step, _, _),) = applied_plans(SEARCH_R1, cut | {"global_resource_planner.plain_gain_ratio": None})
+    assert applied_plans(SEARCH_R1, {"sim.max_sim_s": 1200}) == [(4, 8, "4:4:4:4")]
+    # Without the rule, the change waits until as many steps again would repay its stall and the way back.
+    without = {"sim.max_sim_s": 3000, "global_resource_planner.plain_gain_ratio": None}
+    ((step, _, _),) = applied_plans(SEARCH_R1, without)
     assert step > 6
 
 
