@@ -10,7 +10,7 @@ simulation share is the workload and `libra.cost`. Takes 1 to 15 CPU seconds a s
 import argparse
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Final, TypeAlias
@@ -28,6 +28,7 @@ from libra.job.resolve import resolve
 from libra.job.resolved import Resolved
 from libra.planner.problem import Plan
 from libra.planner.step_model import StepModel
+from libra.policies.registry import find_policy
 from sim.backend.config import SimConfig
 from sim.runner.simulation import build_backend, make_driver
 
@@ -178,12 +179,14 @@ def experiment_with(
     preset: str, router: str, train_gpus: int, replicas: Mapping[int, int], steps: int, sets: Sequence[str]
 ) -> Resolved:
     document = load_document(EXPERIMENT)
+    has_limit = any(each.name == "max_queue_length" for each in fields(find_policy("routing", router).config))
+    limit = {"max_queue_length": 100} if has_limit else {}
     settings: dict[str, Any] = {
         "workload": {"kind": "preset", "preset": preset, "num_prompts": 640},
         "total_steps": steps,
         "train_gpus": train_gpus,
         "heterogeneous_rollout.instances": [{"tp": tp, "count": count} for tp, count in replicas.items()],
-        "heterogeneous_rollout.scheduling": {"scheduler_type": router, "max_queue_length": 100},
+        "heterogeneous_rollout.scheduling": {"scheduler_type": router, **limit},
     }
     apply_overrides(document, settings, "benchmark")
     apply_sets(document, sets)

@@ -14,8 +14,11 @@ HALF_BATCH = ("batch_size=128", "n_samples=8", "max_concurrent_rollouts=256")
     [
         pytest.param("r2e_gym", "load_balance", SPLITS[::2], 1, HALF_BATCH, id="three splits"),
         pytest.param("r2e_gym", "load_balance", SPLITS, 1, (), id="r2e_gym"),
-        # Its two best splits are tied, and one seed moves their simulated steps by 6 %.
-        pytest.param("search_r1", "cmlfq_cost", SPLITS, 3, (), id="search_r1"),
+        pytest.param("search_r1", "cmlfq_cost", SPLITS[::2], 1, HALF_BATCH, id="three splits of search_r1"),
+        # Its two best splits are close, so one seed cannot rank them.
+        pytest.param(
+            "search_r1", "cmlfq_cost", SPLITS, 3, HALF_BATCH, id="search_r1", marks=pytest.mark.soak
+        ),
     ],
 )
 def test_predicted_steps_rank_plans_as_simulated_ones_do(preset, router, splits, seeds, sets):
