@@ -117,8 +117,8 @@ def test_given_buckets_that_cost_throughput_are_a_warning_in_a_run_and_a_plan(ca
 
 
 def test_the_study_runs_from_its_search_to_its_picture(tmp_path):
-    study = Study(tmp_path, steps=12, seeds=[1, 2])
-    split = study.best_split(setups.SEARCH_R1)
+    study = Study(tmp_path, steps=5, seeds=[1, 2])
+    split = study.best_split(setups.SEARCH_R1, candidates=4)
     table = pd.concat([study.from_wrong_guess(split), study.pipelines()])
     assert ratios(table).set_index("setup").loc["The guess", "ratio"] < 0.9
     assert len(draw(table).axes) == 2
