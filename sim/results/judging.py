@@ -466,13 +466,19 @@ def _statistics(pairs: Pairs, metric: str) -> dict[str, Any]:
     return found | ends | {"method": "estimates", "verdict": verdict_of(low, high, direction(metric))}
 
 
+def margin_caveat(margins_percent: Sequence[float]) -> str:
+    """Return the reason why differences within these margins get no verdict."""
+    margins = " or ".join(f"{each:g}" for each in margins_percent)
+    return f"the error of the costs could explain a difference of {margins} %"
+
+
 def _doubt(change_percent: float, margin: float, range_percent: tuple[float, float] | None) -> str:
     """Return why cost model error could explain a difference of `change_percent`, or "" if it could not.
 
     The margin is on the ratio of the larger value to the smaller, so a time and a rate get the same verdict.
     """
     if 100 / (100 + margin) < 1 + change_percent / 100 < (100 + margin) / 100:
-        return f"the error of the costs could explain a difference of {margin:g} %"
+        return margin_caveat([margin])
     if range_percent is not None and range_percent[0] < 0 < range_percent[1]:
         return "its range across the uncertain costs includes 0"
     return ""

@@ -25,7 +25,7 @@ from sim.results.data.sweep_files import points_in_order
 from sim.results.explaining import explanation
 from sim.results.explaining.summary import duration_line, wrapped
 from sim.results.explaining.sweep import ExplainedSweep, difference_lines, reservations
-from sim.results.judging import MARGIN_PERCENT, Outcome, outcome_of
+from sim.results.judging import MARGIN_PERCENT, Outcome, margin_caveat, outcome_of
 from sim.results.labels import HEADLINE, difference, interval, label, number, sentence
 from sim.results.regret import MAKESPAN, REGRET_TITLE, policy_axis, regret_notes, regret_rows
 from sim.results.stats import (
@@ -236,8 +236,13 @@ def _verdict_notes(sweep: JudgedSweep[RecordedRun]) -> list[str]:
     rows = sweep.differences()
     if any(row.method == "none" and row.num_pairs < 2 for row in rows):
         notes.append("one pair of seeds gives no interval: run more seeds for a verdict")
-    for verdict, caveat in dict.fromkeys((row.verdict, row.caveat) for row in rows if row.caveat):
-        notes.append(f"{verdict}: no verdict on an arm and its baseline, because {caveat}")
+    # Arms have different margins, and one note lists them all.
+    margins = sorted(
+        {row.margin_percent for row in rows if row.caveat == margin_caveat([row.margin_percent])}
+    )
+    merged = {margin_caveat([each]): margin_caveat(margins) for each in margins}
+    reasons = ((row.verdict, merged.get(row.caveat, row.caveat)) for row in rows if row.caveat)
+    notes += [f"{verdict}: no verdict, because {caveat}" for verdict, caveat in dict.fromkeys(reasons)]
     status = sweep.frame["status"].value_counts()
     causes: dict[str, list[str]] = {}
     for cell in sweep.failed:

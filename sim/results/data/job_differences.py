@@ -31,7 +31,8 @@ _FIRST_PLAN: Final = "global_resource_planner.initial_allocation_strategy"
 A run records the planner's initial GPU placement as if the user had configured it, so this key's effect
 already shows in the placement.
 """
-_PLANNER_SWITCH: Final = "global_resource_planner.enabled"
+_PLANNER: Final = "global_resource_planner."
+_PLANNER_SWITCH: Final = f"{_PLANNER}enabled"
 """A key that diffs omit as redundant if only one job has a planner."""
 _PLACEMENT: Final = ("colocate", "train_gpus", "heterogeneous_rollout.instances")
 _TRAINER: Final = (
@@ -100,12 +101,17 @@ def job_difference(base: Config, own: Config) -> JobDifference:
 
     Only shared keys are compared, because a stored config lacks the keys that were added after it.
     """
-    policies = [_policy_difference(role, base, own) for role in _ROLES]
+    policies = {role: _policy_difference(role, base, own) for role in _ROLES}
     before, after = other_settings(base), other_settings(own)
     shared = [key for key in after if key in before and key not in (*_LABELS, _FIRST_PLAN)]
     keys = [key for key in shared if before[key] != after[key]]
     if policy_name("planning", base) != policy_name("planning", own):
         keys = [key for key in keys if key != _PLANNER_SWITCH]
+        of_planner = [key for key in keys if key.startswith(_PLANNER)]
+        if of_planner and policy_name("planning", base) == "none":  # The baseline's values have no effect.
+            values = (f"{key.removeprefix(_PLANNER)}: {_format_value(after[key])}" for key in of_planner)
+            policies["planning"] += f" ({', '.join(values)})"
+            keys = [key for key in keys if key not in of_planner]
     settings: list[str] = []
     placement = base_placement = ""
     if any(key in keys for key in _PLACEMENT):
@@ -113,7 +119,7 @@ def job_difference(base: Config, own: Config) -> JobDifference:
         settings.append(f"the placement ({placement} against {base_placement})")
         keys = [key for key in keys if key not in (*_PLACEMENT, *_TRAINER)]
     settings += [f"{key} ({_format_value(after[key])} against {_format_value(before[key])})" for key in keys]
-    return JobDifference(tuple(filter(None, policies)), tuple(settings), placement, base_placement)
+    return JobDifference(tuple(filter(None, policies.values())), tuple(settings), placement, base_placement)
 
 
 def other_settings(config: Config) -> dict[str, Any]:

@@ -94,6 +94,8 @@ def test_the_sweep_quickstart_prints_at_most_thirty_lines(tmp_path, capsys):
     assert len(printed.splitlines()) <= 30
     assert squeezed(printed).count("against 2 x TP 4 and 8 training GPUs") == 1
     assert "untuned differs from hand_tuned only in the placement (4 x TP 2 and 8 training GPUs)" in printed
+    assert "the planner (runtime_reconfigure_training: true) and the placement" in squeezed(printed)
+    assert printed.count("no verdict") == 1
 
 
 def test_the_result_ends_with_the_cause_and_its_flag_has_the_rest(tmp_path, monkeypatch):
