@@ -73,7 +73,7 @@ def advised(job, folder, **arguments):
 
 @pytest.fixture(autouse=True)
 def no_other_sizes(monkeypatch, tmp_path):
-    shrink_search(monkeypatch)
+    shrink_search(monkeypatch, 4000, is_rough=True, with_executor=False)
     monkeypatch.chdir(tmp_path)
 
 
