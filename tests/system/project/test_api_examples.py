@@ -34,6 +34,8 @@ def test_every_argument_is_described(call):
 def test_the_example_runs(call, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(sys.modules, "__main__", type(sys)("__main__"))
+    # The examples leave out a real run's log, whose times and figures vary.
+    monkeypatch.setattr("executor.api.train._say", lambda line: print(line, file=sys.stderr))
     example = doctest.DocTestParser().get_doctest(inspect.getdoc(call), {}, call.__name__, None, None)
     example.globs = vars(sys.modules["__main__"])  # Libra finds a policy class through its module.
     result = doctest.DocTestRunner(optionflags=doctest.ELLIPSIS).run(example)
