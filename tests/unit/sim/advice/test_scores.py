@@ -9,8 +9,8 @@ import yaml
 
 from benchmarks.frameworks import advice_sources
 from benchmarks.frameworks.advice_fit import CONSTANTS, Predictor, Surrogate, response_of
-from benchmarks.frameworks.advice_runs import Score, kinds_of, ranges_of, scores_of, starred
-from benchmarks.frameworks.advice_sources import DATA, STAGES, runs_of
+from benchmarks.frameworks.advice_runs import kinds_of, ranges_of, scores_of, starred
+from benchmarks.frameworks.advice_sources import DATA, runs_of
 from libra.frameworks.fitted import COSTS
 from sim.advice.request import read_inputs
 from sim.advice.wording import PAIRS, RATIO, STEP
@@ -70,25 +70,6 @@ def test_settings_are_extracted_from_a_clone_and_an_edit_of_them_is_found(tmp_pa
     assert "one: a reads otherwise" in capsys.readouterr().out
 
 
-def test_a_sample_of_each_source_is_predicted_with_the_shipped_constants(tmp_path):
-    data = yaml.safe_load(DATA.read_text())
-    timed = ([run for run in runs_of(source, data) if "step" in run.measured_s] for source in data["sources"])
-    steps, misjudged = [], []
-    for run in (run for own in timed for run in own[::4]):
-        (folder := tmp_path / run.name).mkdir()
-        predictor = Predictor(run, folder)
-        predicted_s = predictor.seconds(COSTS)[0][STAGES.index("step")]
-        steps.append(
-            Score(run.name, run.source, "step", run.measured_s["step"], predicted_s, predictor.evidence)
-        )
-        misjudged += [run.name] * (run.fits != predictor.fits)
-    assert median(abs(each.percent) for each in steps) <= 20
-    assert abs(median(each.percent for each in steps)) < 10
-    assert sum(each.is_covered for each in steps) >= 0.75 * len(steps)
-    assert len(misjudged) <= 0.1 * len(steps)
-
-
-@pytest.mark.soak
 @pytest.mark.timeout(1800)
 def test_each_source_is_predicted_without_it():
     scores = scores_of()
