@@ -175,7 +175,9 @@ def test_the_rest_of_a_group_is_scored_without_a_dropped_trajectory(tmp_path):
 def test_a_group_that_one_function_always_fails_on_teaches_nothing(tmp_path, capsys, how, said):
     faulty = {"function": "rewards.py:odd_ones", "kwargs": {"how": how}}
     run = trained(tmp_path, ["rank", faulty], "total_steps=1", "workload.shuffle=false", reward_timeout_s=1)
-    assert groups_of(run) == [[0, 1, 2, 3], [0] * 4]
+    # If no later call shows that the function works, another prompt takes the failing one's place.
+    is_odd = [number % 2 for number in run.steps[0]["prompts"]]
+    assert sorted(groups_of(run)) == sorted([0] * 4 if each else [0, 1, 2, 3] for each in is_odd)
     assert re.search(rf"rewards.py:odd_ones, task 1 .*{said}", "".join(capsys.readouterr()))
 
 
