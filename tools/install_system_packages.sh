@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Install the Debian packages that tests need: Slurm, munge, iproute2, searx, bubblewrap, and for the report Chromium
+# Install the Debian packages that tests need: Slurm, munge, iproute2, searx, bubblewrap, mmdebstrap, and for the report Chromium
 # and a Chinese font. Apptainer comes from conda-forge, by micromamba. `make test` runs this before pytest.
 #
 # Without root or apt-get it installs nothing and says which tests will be skipped. With REQUIRE_SYSTEM_PACKAGES=1, as
@@ -40,6 +40,7 @@ hash munged 2>/dev/null || missing+=(munge)
 /usr/bin/python3 -c "import importlib.util as u; assert u.find_spec('searx')" 2>/dev/null || missing+=(searx)
 hash ip tc 2>/dev/null || missing+=(iproute2)
 hash bwrap 2>/dev/null || missing+=(bubblewrap)
+hash mmdebstrap 2>/dev/null || missing+=(mmdebstrap)
 hash chromium 2>/dev/null || missing+=(chromium)
 [ -n "$(fc-list :lang=zh 2>/dev/null)" ] || missing+=(fonts-wqy-microhei)
 

@@ -110,7 +110,7 @@ class Service:
         self.streak = Streak()
         self.proven = Counter[ErrorKey]()
         self.num_worked = self.num_failed = 0
-        self._given_up: dict[int, int] = {}
+        self._given_up: dict[int, list[int]] = {}
         self._ever_mended: set[ErrorKey] = set()
         self._steps_in_doubt = defaultdict[ErrorKey, set[int]](set)
         self._recent = deque[_Working](maxlen=WINDOW)
@@ -149,18 +149,21 @@ class Service:
         if len(self._steps_in_doubt[error]) > 1 and error not in self._ever_mended:
             self.proven[error] = max(self.proven[error], 1)
         self.streak.scouts.append(now := tick())
-        self._given_up = {version: self._given_up.get(version, now)}
+        self._given_up = {version: [*self._given_up.get(version, ()), now]}
 
     def given_up_before(self, caller: Caller, version: int) -> int | None:
         """Return the tick at which a group was given up in this train step, if that was before `caller` started."""
-        given_up = self._given_up.get(version)
-        return given_up if given_up is not None and given_up < caller.started else None
+        return next((each for each in self._given_up.get(version, ()) if each < caller.started), None)
 
-    def has_worked_since(self, failed: Span) -> bool:
+    def num_given_up(self, version: int) -> int:
+        """Return the number of groups that were given up in this train step."""
+        return len(self._given_up.get(version, ()))
+
+    def has_worked_since(self, failed: Span, *, needs_lowest: bool = True) -> bool:
         """Return whether calls have worked that began and ended later than a failed one.
 
         They must have earned both the lowest reward and a higher one, if both are common. A reward function may
-        call its judge only for right answers, or only for wrong ones.
+        call its judge only for right answers, or only for wrong ones. Without `needs_lowest`, a higher one suffices.
         """
         later = [
             each for each in self._recent if each.span.began > failed.began and each.span.ended > failed.ended
@@ -171,7 +174,8 @@ class Service:
         lowest = min(rewards)
         levels = Counter(each == lowest for each in rewards)
         common = {level for level, count in levels.items() if count >= _MIN_REWARD_FRACTION * len(rewards)}
-        return common <= {each.reward == lowest for each in later if each.reward is not None}
+        found = {each.reward == lowest for each in later if each.reward is not None}
+        return common <= found or (False in found and not needs_lowest)
 
     def is_transient(self, error: ErrorKey) -> bool:
         """Return whether a retry has lately mended this error."""

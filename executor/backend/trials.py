@@ -32,6 +32,8 @@ _LIKELY_EPISODES: Final = 4
 NUM_SCOUTS: Final = 3
 """The number of groups whose fresh calls confirm an outage."""
 MAX_DELAY_S: Final = 8.0
+_MAX_GIVEN_UP: Final = 8
+"""The number of groups that are sampled again in one train step for lack of evidence."""
 _MAX_MOVES: Final = 8
 _MAX_TOOLS: Final = 256
 _MAX_SHOWN: Final = 8
@@ -203,7 +205,9 @@ class Trial:
             return False
         # Two outages will hardly both begin with the last calls of one train step.
         again = service.given_up_before(self._caller, trials.version())
-        return self._is_known() or (again is not None and service.has_worked_since(Span(again, again)))
+        return self._is_known() or (
+            again is not None and service.has_worked_since(Span(again, again), needs_lowest=False)
+        )
 
     def _is_known(self) -> bool:
         """Return whether only answers have caused this error so far, and about as many in a row as now."""
@@ -240,17 +244,23 @@ class Trial:
 
     def _without_evidence(self, may_defer: bool) -> Failure | None:
         trials, caller, failure, streak = self._trials, self._caller, self._failure, self._service.streak
-        waited_s, limit_s = now_s() - self._first_s, trials.outages.limit_of(failure)
         is_silent = streak is self._streak  # No call has worked since the failure.
+        waited_s = now_s() - (min(self._first_s, streak.began_s) if is_silent else self._first_s)
+        limit_s = trials.outages.limit_of(failure)
         is_scout = bool(streak.scouts) and caller.started > streak.scouts[0]
         is_widespread = len(streak.groups) > 1 or failure.kind == INFRASTRUCTURE
-        is_down = is_silent and (
-            len(streak.new_groups) >= NUM_SCOUTS or (is_widespread and (is_scout or not self._can_resample))
-        )
+        is_confirmed = len(streak.scouts) >= NUM_SCOUTS and caller.started > streak.scouts[NUM_SCOUTS - 1]
+        is_down = is_silent and is_widespread and (is_confirmed or not self._can_resample)
         if is_down and NEARLY_ALL * trials.num_running(caller.source) <= streak.num_episodes:
             trials.outages.require_not_over(failure, streak.began_s)
             return None
-        drops = self._service.given_up_before(caller, trials.version()) is not None or not self._can_resample
+        # Dropping the group is the last resort. It brings another prompt, or lets `max_failure_rate` stop the run.
+        num_given_up = self._service.num_given_up(trials.version())
+        drops = (
+            (is_scout and is_silent and not is_widespread)
+            or num_given_up > _MAX_GIVEN_UP
+            or not self._can_resample
+        )
         doubt_s = trials.doubt_s(failure, is_likely_outage=drops or self._is_likely_outage())
         if failure.kind == DECLARED and streak.num_episodes == 1 and self._service.num_worked:
             # It would be dropped on any evidence, and is not worth its whole group.

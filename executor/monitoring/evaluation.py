@@ -215,15 +215,19 @@ class _Evaluation:
         self.problem = _NO_ENGINE
 
     def play_again_beside(self, failed: Episode) -> None:
-        """Queue the best and the worst task of a failed episode's source again, since its trial needs fresh calls."""
+        """Play the best and the worst task of a failed episode's source again first, to get fresh calls."""
         rewards = {
             index: each.reward
             for index, each in self.played.items()
             if isinstance(each.outcome, Rewarded) and source_of(each) == source_of(failed)
         }
         ranked = sorted(rewards, key=rewards.__getitem__)
-        for index in dict.fromkeys(ranked[:1] + ranked[-1:]):
-            del self.played[index]
+        again, others = (
+            set(ranked[:1] + ranked[-1:]),
+            [self.waiting.get_nowait() for _ in range(self.waiting.qsize())],
+        )
+        for index in (*again, *others):
+            self.played.pop(index, None)
             self.waiting.put_nowait(index)
 
 

@@ -39,6 +39,7 @@ def r2e_turns(changes):
     return [call("search", search_term="PLURALS"), *edits, tests, call("finish", command="submit")]
 
 
+@pytest.mark.installs
 @pytest.mark.skipif(
     os.getuid() != 0 or not (shutil.which("mmdebstrap") and shutil.which("micromamba")),
     reason="building the image needs root, mmdebstrap and micromamba",
