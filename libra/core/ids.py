@@ -172,5 +172,7 @@ class Ending(StrEnum):
 
 
 AT_A_LIMIT: Final = (Ending.TURNS, Ending.TOKENS, Ending.CONTEXT, Ending.TIME)
+SHORT_TURN_TOKENS: Final = 64
+"""The highest limit on a turn's tokens that counts as short on purpose, as for a yes or a no."""
 SAMPLED_AGAIN: Final = (Ending.NODE_LOST, Ending.INTERRUPTED)
 """The endings after which an episode's whole group is sampled again."""

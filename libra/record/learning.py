@@ -11,7 +11,7 @@ from math import isfinite
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, cast
 
-from libra.core.ids import AT_A_LIMIT, Ending
+from libra.core.ids import AT_A_LIMIT, SHORT_TURN_TOKENS, Ending
 
 Row = Mapping[str, Any]
 _MAX_NAME_CHARACTERS: Final = 40
@@ -174,12 +174,14 @@ def is_cut_off(row: Row) -> bool:
 def has_fixed_lengths(config: Row) -> bool:
     """Return whether turns are meant to run to their token limit, so that truncation is expected.
 
-    This holds for replayed workloads and for the toy `cipher` task.
+    This holds for replayed workloads, for the toy `cipher` task, and for a task whose own limit is short on purpose.
     """
     workload = _section(config, "workload")
     if workload.get("kind") == "mix":
         return all(map(has_fixed_lengths, _section(workload, "sources").values()))
-    return workload.get("kind") != "environment" or _section(workload, "environment").get("kind") == "cipher"
+    task = _section(workload, "environment")
+    is_short = isinstance(limit := task.get("max_turn_tokens"), int) and 0 < limit <= SHORT_TURN_TOKENS
+    return workload.get("kind") != "environment" or task.get("kind") == "cipher" or is_short
 
 
 def duration(seconds: float) -> str:

@@ -7,12 +7,10 @@ unmodified task reward.
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Protocol
 
-from libra.core.ids import SAMPLED_AGAIN, Ending
+from libra.core.ids import SAMPLED_AGAIN, SHORT_TURN_TOKENS, Ending
 from libra.core.ranges import within
-
-_SIDE_CALL_TOKENS: Final = 64
 
 
 class Tokens(Protocol):
@@ -145,4 +143,4 @@ def is_side_call(limit: int, limits: Sequence[int]) -> bool:
         limit: This call's `max_tokens`.
         limits: The `max_tokens` of each call in the trajectory, with 0 for no limit.
     """
-    return 0 < limit <= _SIDE_CALL_TOKENS and (0 in limits or limit < max(limits, default=0))
+    return 0 < limit <= SHORT_TURN_TOKENS and (0 in limits or limit < max(limits, default=0))
