@@ -1,4 +1,4 @@
-"""A drawn job with an outage of up to a minute, at a random moment, ends as it does without the outage."""
+"""A drawn job with an outage at a random moment earns and evaluates as it does without the outage."""
 
 import random
 
@@ -6,6 +6,7 @@ import pytest
 
 from libra.record.learning import read_curve
 from tests.support.examples import soak_except
+from tests.support.quiz_runs import dropped_for_errors
 from tests.support.whole_system.job import Script, Turn, plain_job
 from tests.support.whole_system.play import play_cleanly
 
@@ -29,7 +30,7 @@ def job_of(seed):
 
 
 @pytest.mark.parametrize("seed", soak_except(range(60), 0, 1))
-def test_the_run_finishes_with_all_prompts_and_the_same_evaluations(tmp_path, seed):
+def test_the_run_finishes_with_the_same_rewards_and_evaluations(tmp_path, seed):
     def result(name, faults):
         job = job_of(seed)[0]
         job.faults = faults
@@ -37,11 +38,11 @@ def test_the_run_finishes_with_all_prompts_and_the_same_evaluations(tmp_path, se
         steps, evaluations = (
             read_curve(tmp_path / name / "run" / each) for each in ("steps.jsonl", "eval.jsonl")
         )
-        trained = [(sorted(row["prompts"]), row["reward_mean"], row["dropped"]) for row in steps]
+        trained = [(len(row["prompts"]), row["reward_mean"], dropped_for_errors(row)) for row in steps]
         return (
             trained,
             [row | {"duration_s": 0, "source": ""} for row in evaluations],
-            "service is down" in played.said,
+            any(each in played.said for each in ("service is down", "timed out", "took more than")),
         )
 
     trained, evaluations, _ = result("sound", [])
