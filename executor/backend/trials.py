@@ -125,7 +125,7 @@ class Trial:
         service = self._service = self._trials.service(self._caller, failure.stage)
         service.note_failed(self._caller, failure, now_s(), self._trials.version())
         self._streak, self._num_before = service.streak, (service.num_worked, service.num_failed)
-        self._num_rounds = self._num_retries = self._num_in_round = 0
+        self._num_rounds = self._num_retries = self._num_in_round = self._num_hidden = 0
         self._round_s = self._delay_s = 0.0
 
     async def run[T](
@@ -168,12 +168,13 @@ class Trial:
         self._errors.add(key)
         is_transient = service.is_transient(key)
         if is_transient and not service.is_transient(error_key(self._failure)):
-            return None  # A passing fault has hidden the answer's own error.
-        self._failure, self._num_retries, self._round_s = (
-            failure,
-            self._num_retries + 1,
-            self._round_s + took_s,
-        )
+            # A passing fault has hidden the answer's own error. If that goes on, the service may be down.
+            self._num_hidden += 1
+            if self._num_hidden > _MIN_RETRIES:
+                self._begin(failure, began)
+            return None
+        self._failure, self._num_hidden = failure, 0
+        self._num_retries, self._round_s = self._num_retries + 1, self._round_s + took_s
         self._num_in_round = self._num_in_round + 1 if was_up else 0
         if was_up:
             self._delay_s = min(0.01 * 2 ** min(self._num_in_round, 8), 1.0)

@@ -1,11 +1,16 @@
 """Live evidence tells a flaky service and an outage from an answer's own failure."""
 
+import contextlib
 import itertools
 
 import pytest
 
+from executor.backend.evidence import Caller, error_key, tick
+from executor.backend.outages import Outages
+from executor.backend.trials import Trial, Trials
+from executor.tasks.outcomes import REWARD, UNDECIDED, Failure
 from tests.support import desk, scripted
-from tests.support.virtual_time import use_virtual_time
+from tests.support.virtual_time import VirtualLoop, use_virtual_time
 
 
 @pytest.fixture(autouse=True)
@@ -86,3 +91,21 @@ def test_a_tools_error_is_shown_and_trained_on_and_its_call_is_never_repeated(tm
     assert_whole_and_true(run, rewards)
     assert sum("the reply was lost" in text for text in rewards) >= 10
     assert {count for answer, count in run.plan.environment.filed.items() if "spill" in answer} == {1}
+
+
+def test_an_outage_that_begins_during_the_retries_ends_them():
+    caller, calls = Caller("", "", 0, 0, tick()), itertools.count()
+    own, outage = Failure("unreadable", "own", REWARD), Failure("500", "busy", REWARD)
+
+    async def retry():
+        assert next(calls) < 50
+        return outage
+
+    async def examine():
+        trials = Trials(Outages(180))
+        trial = Trial(trials, caller, own, tick())
+        trials.service(caller, REWARD).note_working(tick(), mended={error_key(outage)})
+        return await trial.run(retry, lambda: True, may_defer=False)
+
+    with contextlib.closing(VirtualLoop()) as loop:
+        assert loop.run_until_complete(examine()).kind == UNDECIDED
