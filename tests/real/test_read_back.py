@@ -249,6 +249,7 @@ def test_an_episode_calls_its_tool_and_is_scored_without_its_thought(
     )
     monkeypatch.setattr(test_environment, "ChatTokens", lambda *_: tokens)
     place = test_environment.Place(environment, max_model_len=4000, tool_timeout_s=math.inf)
+    place.loop.waits_for_threads = True
     thought = "<|muse|><answer>Eiffel</answer><|done|>"
     call = '<function name="search"><param name="query">tower</param></function>'
     try:

@@ -197,9 +197,9 @@ REFUSALS = [
         {"data": TEXT[4:], "set": {"workload.environment.columns.prompt": "text"}},
     ),
     (
-        {"data": ["long " * 700]},
+        {"data": ["long " * 700], "set": {"heterogeneous_rollout.max_model_len": 3072}},
         r"^heterogeneous_rollout.max_model_len: .*\(3520 would fit all\).*set=",
-        {"data": ["long " * 700], "set": {"heterogeneous_rollout.max_model_len": 3520}},
+        {"data": ["long " * 700]},
     ),
     ({"data": [{"prompt": "x", "image": b""}]}, r"^data\[0\]: .*convert the column image", {}),
     ({"data": (1 / 0 for _ in ROWS)}, "^data: reading it raised ZeroDivisionError", {}),
