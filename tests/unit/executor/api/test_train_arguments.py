@@ -198,7 +198,7 @@ REFUSALS = [
     ),
     (
         {"data": ["long " * 700], "set": {"heterogeneous_rollout.max_model_len": 3072}},
-        r"^heterogeneous_rollout.max_model_len: .*\(3520 would fit all\).*set=",
+        r"^set=: heterogeneous_rollout.max_model_len: .*\(3520 would fit all\)",
         {"data": ["long " * 700]},
     ),
     ({"data": [{"prompt": "x", "image": b""}]}, r"^data\[0\]: .*convert the column image", {}),
