@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwar
 
 def test_the_tutorials_agent_trains_under_its_policies_and_calibrates(tmp_path):
     printed = follow([*section("docs/start.md", "1."), *section("docs/start.md", "5.")], tmp_path)
-    assert not re.findall(r"(?m)^(?:warning|note):.*|.*; raise .*", printed)
+    assert not re.findall(r"(?m)^warning:.*|.*; (?:raise|export) .*", printed)
     assert executor.reopen(tmp_path / "runs/cpu").summary["num_train_steps"] == 4
     follow(section("docs/evidence.md", "Calibrate"), tmp_path)
     assert "cost" in yaml.safe_load((tmp_path / "costs.yaml").read_text())
