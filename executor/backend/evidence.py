@@ -80,6 +80,7 @@ class Streak:
             others prove little: the last answers of a batch are the longest, and may fail for that reason.
         began_s, version: The time of the first failure since the last train step, and that step.
         scouts: The ticks at which groups were given up, so that others bring fresh calls.
+        outage_errors: The errors among them that were found to be an outage.
         closed_by: The call that worked next, if any.
     """
 
@@ -91,6 +92,7 @@ class Streak:
     version: int = -1
     scouts: list[int] = field(default_factory=list)
     next_scout_s: float = 0.0
+    outage_errors: set[ErrorKey] = field(default_factory=set)
     closed_by: Span | None = None
 
     @property

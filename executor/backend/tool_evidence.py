@@ -121,6 +121,8 @@ class Tool(Service):
         use.was_down = was_down
         if not was_down:
             self._usual.append(use.error)
+        elif use.streak is not None:
+            use.streak.outage_errors.add(use.error)
 
     def is_usual(self, error: ErrorKey) -> bool:
         """Return whether calls have lately got this error while the tool was up."""
@@ -128,6 +130,8 @@ class Tool(Service):
 
     def looks_down(self, use: ToolUse) -> bool:
         """Return whether more episodes got this call's error in a row than its usual rate explains."""
+        if use.streak is not None and use.error in use.streak.outage_errors:
+            return True
         num_episodes = len(self._episodes_like(use))
         if not (count := self._usual.count(use.error)):
             return num_episodes > 1

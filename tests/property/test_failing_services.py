@@ -32,7 +32,7 @@ def draw_job(seed):
     return job
 
 
-@pytest.mark.parametrize("first", soak_except(range(0, 3000, 15), 0, 15))
+@pytest.mark.parametrize("first", soak_except(range(0, 3000, 15), 0, 20))
 def test_no_reward_is_false_and_no_run_stops(tmp_path, first):
     for seed in range(first, first + 15):
         played = play(draw_job(seed), tmp_path / str(seed), always_simulates=False)
