@@ -66,7 +66,7 @@ class Span(NamedTuple):
 class _Working(NamedTuple):
     span: Span
     reward: float | None
-    mended: frozenset[ErrorKey]
+    transient_errors: frozenset[ErrorKey]
 
 
 @dataclass(slots=True, eq=False)
@@ -113,23 +113,23 @@ class Service:
         self.proven = Counter[ErrorKey]()
         self.num_worked = self.num_failed = 0
         self._given_up: dict[int, list[int]] = {}
-        self._ever_mended: set[ErrorKey] = set()
+        self._ever_transient: set[ErrorKey] = set()
         self._steps_in_doubt = defaultdict[ErrorKey, set[int]](set)
         self._recent = deque[_Working](maxlen=WINDOW)
 
     def note_working(
-        self, began: int, reward: float | None = None, mended: Collection[ErrorKey] = ()
+        self, began: int, reward: float | None = None, transient_errors: Collection[ErrorKey] = ()
     ) -> None:
         """Record a call that has just worked.
 
         Args:
-            mended: The errors that the same answer got before, which therefore did not depend on it.
+            transient_errors: The errors that the same answer got before, which therefore did not depend on it.
         """
         span = self.streak.closed_by = Span(began, tick())
         self.streak = Streak(span.ended)
-        self._recent.append(_Working(span, reward, frozenset(mended)))
+        self._recent.append(_Working(span, reward, frozenset(transient_errors)))
         self.num_worked += 1
-        self._ever_mended.update(mended)
+        self._ever_transient.update(transient_errors)
 
     def note_failed(self, caller: Caller, failure: Failure, now_s: float, version: int) -> None:
         """Record a fresh call that has just failed."""
@@ -145,10 +145,10 @@ class Service:
     def note_given_up(self, error: ErrorKey, version: int) -> None:
         """Record that a group has been given up for lack of evidence about an error.
 
-        An error that comes last in two train steps, and that no retry has ever mended, counts as proven.
+        An error that comes last in two train steps, and that has never been transient, counts as proven.
         """
         self._steps_in_doubt[error].add(version)
-        if len(self._steps_in_doubt[error]) > 1 and error not in self._ever_mended:
+        if len(self._steps_in_doubt[error]) > 1 and error not in self._ever_transient:
             self.proven[error] = max(self.proven[error], 1)
         self.streak.scouts.append(now := tick())
         self._given_up = {version: [*self._given_up.get(version, ()), now]}
@@ -180,12 +180,12 @@ class Service:
         return common <= found or (False in found and not needs_lowest)
 
     def is_transient(self, error: ErrorKey) -> bool:
-        """Return whether a retry has lately mended this error."""
-        return any(error in each.mended for each in self._recent)
+        """Return whether a retry has lately succeeded after this error."""
+        return any(error in each.transient_errors for each in self._recent)
 
     def chance_of(self, error: ErrorKey) -> float:
         """Return the measured probability that a call gets this error whatever its answer is."""
-        hits = [error in each.mended for each in self._recent]
+        hits = [error in each.transient_errors for each in self._recent]
         # Laplace's rule of succession. The short window notices a service that has just become unreliable.
         recent = sum(hits[-_SHORT_WINDOW:]) / (_SHORT_WINDOW + 1)
         return max((sum(hits) + 1) / (len(hits) + 2), recent)

@@ -95,7 +95,7 @@ class GroupScoring:
                     culprits[number] = failure
                     if failure.ending in SAMPLED_AGAIN:
                         return [failure] * len(reports)
-            if len(working) + len(culprits) == len(reports):  # No retry has mended another answer.
+            if len(working) + len(culprits) == len(reports):  # No other answer worked in a retry.
                 scored = iter(together.results)
                 return [culprits.get(number) or next(scored) for number in range(len(reports))]
         return await self._concluded(whole, whole.failure)

@@ -94,7 +94,7 @@ class Retrying:
         if isinstance(result, NextTurn):
             return result
         self.note_ended(episode.trajectory_id)
-        if not any(tool.decide(use) is not False for tool, use in course.tool_errors):
+        if all(tool.decide(use) is False for tool, use in course.tool_errors):
             return result
         if not self._may_defer:
             return await self._unless_tool_was_down(episode, course, result)

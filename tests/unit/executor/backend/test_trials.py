@@ -104,7 +104,7 @@ def test_an_outage_that_begins_during_the_retries_ends_them():
     async def examine():
         trials = Trials(Outages(180))
         trial = Trial(trials, caller, own, tick())
-        trials.service(caller, REWARD).note_working(tick(), mended={error_key(outage)})
+        trials.service(caller, REWARD).note_working(tick(), transient_errors={error_key(outage)})
         return await trial.run(retry, lambda: True, may_defer=False)
 
     with contextlib.closing(VirtualLoop()) as loop:
