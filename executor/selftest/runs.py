@@ -23,8 +23,6 @@ from executor.storage.run_state import Exit, RunState, request_stop
 from executor.system.launchers.local import ManagedProcess, last_lines
 from libra.core.errors import UserError
 from libra.record.learning import STEPS_FILE, read_curve
-from libra.record.reader import Run
-from libra.results.attempts import last_attempt
 from libra.system import atomic
 from libra.usercode.shadowing import module_command
 
@@ -60,6 +58,8 @@ cache is put to sleep by different code.
 """
 _STEPS: Final = 3
 _ENDLESS: Final = 100_000
+_MAX_STREAMING_STEPS: Final = 30
+"""The steps that a run may take until it streams. Whether a batch is streamed depends on its timing."""
 _RUN: Final = "run"
 _POLL_S: Final = 0.5
 _WARNING: Final = " warning: "
@@ -194,7 +194,7 @@ async def context(site: Site, folder: Path) -> Verdict:
 async def streaming(site: Site, folder: Path) -> Verdict:
     """Check streaming training, which computes gradients before the batch is complete."""
     settings = _disaggregated(site, [1], "direct") | {"stream_training": True}
-    return await _train(site, folder, settings, "a rank trained while an engine generated")
+    return await _train_streaming(site, folder, settings, "a rank trained while an engine generated")
 
 
 async def swap(site: Site, folder: Path) -> Verdict:
@@ -275,7 +275,21 @@ async def own_layout(site: Site, folder: Path) -> Verdict:
     batch_size = max(24, 8 * layout.num_dp_ranks)  # At least two groups per data-parallel rank.
     settings = own | _DEFAULT_KV_CACHE | {"model_arch_config": str(model), "executor.model_path": str(model)}
     settings |= {"batch_size": batch_size, "max_concurrent_rollouts": batch_size, "total_steps": _STEPS}
-    return await _train(site, folder, settings, "the job's own layout")
+    train = _train_streaming if own["stream_training"] else _train
+    return await train(site, folder, settings, "the job's own layout")
+
+
+async def _train_streaming(site: Site, folder: Path, settings: dict[str, Any], what: str) -> Verdict:
+    """Run a tiny job until the trainer has computed gradients before a batch was complete."""
+
+    def is_over() -> bool:
+        num_steps = len(_steps_of(folder))
+        return num_steps >= (_STEPS if _has_streamed(folder) else _MAX_STREAMING_STEPS)
+
+    # The last group starts only when another has finished, which gives each batch a tail.
+    tiny = site.job(settings).tree
+    tail = {"max_concurrent_rollouts": tiny["batch_size"] - tiny["n_samples"]}
+    return await _train(site, folder, settings | tail | {"total_steps": _ENDLESS}, what, is_over)
 
 
 async def _train(
@@ -308,15 +322,15 @@ async def _train(
     num_nodes = settings["cluster"]["num_nodes"]
     where = f"on {num_nodes} nodes" if num_nodes > 1 else "on one node"
     found = f"{what}, {where}; {_compare_logprobs(_steps_of(folder))}"
-    if settings.get("stream_training") and not _has_streamed(root):
+    if settings.get("stream_training") and not _has_streamed(folder):
         return Verdict("", "warning", f"each batch was complete before it could be streamed; {found}")
     if incidents:
         return Verdict("", "warning", f"{incidents[0].partition(_WARNING)[2]}; {found}")
     return Verdict("", "ok", found)
 
 
-def _has_streamed(root: Path) -> bool:
-    return any(each > 0 for each in Run.open(last_attempt(root)).train_steps["streamed_s"].tolist())
+def _has_streamed(folder: Path) -> bool:
+    return any(step["figures"]["num_streamed"] for step in _steps_of(folder))
 
 
 def _failure_cause(root: Path, log: Path, status: int | None) -> str:
