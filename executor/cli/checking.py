@@ -50,6 +50,7 @@ from libra.config.install_paths import install_executor
 from libra.config.launchers import abilities_of
 from libra.core.errors import Location, UserError, changed
 from libra.core.layouts import layout_name
+from libra.core.presenting import shown_lines
 from libra.cost.hardware import GIB
 from libra.job.findings.statement import job_lines, stated
 from libra.job.policies.requirements import ahead_limits, evaluation_limit
@@ -78,8 +79,8 @@ def check(args: argparse.Namespace) -> int:
     if reason and _needs_several_nodes(resolved):
         args.launcher = "slurm"
         resolved, notes = load_with_notes(args)
-    for note in notes:
-        say(note)
+    for line in shown_lines(notes):
+        say(line)
     if args.show_config:
         return show_config(resolved)
     if in_job:

@@ -19,6 +19,7 @@ from executor.storage.run_folder import (
 )
 from libra.config.reading.tree import dotted, leaves
 from libra.core.errors import RunFinished
+from libra.core.presenting import labelled
 from libra.job.choices import is_chosen, recorded_choices
 from libra.job.resolved import Resolved
 from libra.job.runnable.rules import require_new_run
@@ -39,7 +40,7 @@ def check_folder(plan: RunPlan, root: Path, *, fresh: bool) -> None:
         require_new_run(resolved)
     own_roles = [role for role, chosen in resolved.policies.items() if chosen.entry.is_own]
     if not fresh and (note := unchecked_code_note(read_run_file(root) or {}, own_roles)):
-        sys.stderr.write(f"{note}\n")
+        sys.stderr.write(f"{labelled(note)}\n")
     try:
         RunFolder.check(root, resolved.tree(), fresh=fresh)
     except RunFinished as error:

@@ -41,9 +41,12 @@ from executor.storage.run_folder import SOURCES, STATE_FILE, RunFolder
 from executor.storage.run_state import Exit, RunState
 from executor.system import liveness, progress
 from executor.system.launchers.allocation import Allocation
+from executor.tasks.datasets.loading import UNUSED_ROWS
 from executor.tasks.workers.python_defaults import main_loop
 from libra.core.errors import Option, UserError
+from libra.core.findings import Finding, with_code
 from libra.core.ids import EndReason
+from libra.core.presenting import warning_lines
 from libra.job.findings.statement import marks_of
 from libra.record.host import HostClock, code_hash, git_state
 from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
@@ -92,12 +95,9 @@ def _run(args: argparse.Namespace) -> int:
     with progress.stage("preflight", "checking the environment"):
         about_tasks = look_at_environment(plan.environment)
         on_plugins = try_plugins(plan)
-    for each in on_plugins:
-        if each.word == "warning":
-            say(f"warning: {each.found}")
-    for line in about_tasks:
-        if "left out" in line:
-            say(line)
+    of_plugins = warning_lines(each.found for each in on_plugins if each.word == "warning")
+    for line in (*of_plugins, *with_code(about_tasks, UNUSED_ROWS)):
+        say(line)
     with progress.stage("preflight", "fetching the model and checking the prompts"):
         check_inputs(plan, own_process=args.own_process)
     is_the_job = job is not None and os.environ.get("SLURM_TASK_PID") == str(os.getpid())
@@ -178,8 +178,8 @@ async def _run_supervised(
         ):
             say(str(line))
         with closing(open_folder(resolved, root, say, fresh=fresh)) as folder:
-            for warning in folder.warnings:
-                say(f"warning: {warning}")
+            for line in warning_lines(folder.warnings):
+                say(line)
             if len(launcher.nodes) > 1:
                 with progress.stage("preflight", "sharing the model with the other nodes"):
                     plan = await asyncio.to_thread(with_shared_model, plan, root, say)
@@ -250,7 +250,7 @@ def host_of(plan: RunPlan, folder: RunFolder) -> Host:
             packages=packages,
             code_hash=code_hash(SOURCES),
             compiled=compiled.in_use,
-            notes=(*notes, *folder.warnings),
+            notes=(*notes, *(Finding.warning("changed_at_resume", each) for each in folder.warnings)),
             job=marks_of(plan.resolved),
         )
 

@@ -6,16 +6,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from libra.core.findings import Level
+from libra.core.presenting import split_label
 from libra.system.attempts import RUN_FILE
 from libra.system.secrets import without_secrets
 
 _FILE: Final = "logs/warnings.log"
-_PREFIX: Final = "warning: "
 
 
 def is_warning(line: str) -> bool:
     """Return whether a printed line is a warning."""
-    return line.startswith(_PREFIX)
+    return split_label(line)[0] is Level.WARNING
 
 
 def keep_warning(root: Path, line: str) -> None:
@@ -27,7 +28,7 @@ def keep_warning(root: Path, line: str) -> None:
         with suppress(OSError):
             (root / _FILE).parent.mkdir(exist_ok=True)
             with (root / _FILE).open("a", encoding="utf-8", errors="replace") as file:
-                print(*without_secrets(line).removeprefix(_PREFIX).splitlines(), file=file)
+                print(*split_label(without_secrets(line))[1].splitlines(), file=file)
 
 
 def keeping_warnings(root: Path, say: Callable[[str], None]) -> Callable[[str], None]:

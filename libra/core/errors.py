@@ -98,6 +98,8 @@ def in_python(part: Part) -> str:
     return part.argument if isinstance(part, Option) else str(part)
 
 
+TP: Final = Key("tp")
+"""The key of a replica's TP size, by which a fix shows that it asks for a larger one."""
 OUT: Final = option("out")
 FRESH: Final = option("fresh", True)
 ANOTHER_OUT: Final = ("give another ", OUT)

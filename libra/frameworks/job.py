@@ -11,9 +11,11 @@ from typing import Any, Final, Literal, Protocol
 from libra.config.trl import GRPO, Translation
 from libra.core.asynchrony import AGE, AHEAD
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.frameworks.dialect import Dialect
 from libra.frameworks.options import SET, VERSION
 from libra.frameworks.settings import MAX_GPUS, Changes, Release, Settings, to_number
+from libra.frameworks.unmodelled import Topic
 
 _ESTIMATORS: Final = {
     "grpo": "grpo",
@@ -384,7 +386,7 @@ class Job:
     swapped: frozenset[str] = frozenset()
     engines_beside_trainer: bool = False
     engines_sleep: bool = True
-    unpriced_memory: tuple[str, ...] = ()
+    unpriced_memory: tuple[Finding, ...] = ()
     host: HostCosts = HostCosts()
     peak_includes_engines: bool = False
     objective: Algorithm = field(default_factory=Algorithm)
@@ -422,7 +424,7 @@ class Framework(Protocol):
     DIALECT: Dialect
     MODEL_KEY: str
     CLUSTER_KEYS: tuple[str, str]
-    NOT_MODELLED: dict[str, str]
+    NOT_MODELLED: dict[Topic, str]
 
     def release(
         self, settings: Settings, folders: Sequence[Path], version: tuple[int, int] | None

@@ -12,9 +12,11 @@ from libra.config.document import parse_file
 from libra.config.reading import tree as config_tree
 from libra.config.reading.tree import Document
 from libra.core.errors import Text, UserError
+from libra.core.findings import Finding
 from libra.frameworks.files import is_file, read_text
 from libra.frameworks.options import setting
 from libra.frameworks.shell_expansion import Word
+from libra.frameworks.unmodelled import Topic
 
 ENTRY: Final = "entry point"
 """The pseudo-key for the program that a launch script runs."""
@@ -223,14 +225,14 @@ class Settings:
         """
         return self.own("turns") or (calls := self.own("calls")) + bool(calls)
 
-    def matching(self, patterns: Mapping[str, str]) -> list[str]:
+    def matching(self, patterns: Mapping[Topic, str]) -> list[Finding]:
         """Search the enabled settings that have not been read, to report features that are not modelled.
 
         Args:
             patterns: For each topic, a regex to match against `key=value`.
 
         Returns:
-            A string "topic (key)" for each topic that matches.
+            A finding "topic (key)" for each topic that matches.
         """
         shown = {
             key: f"{key}={self._lenient_value(key)}"
@@ -241,7 +243,7 @@ class Settings:
             topic: next((key for key, text in shown.items() if re.search(pattern, text, re.I)), "")
             for topic, pattern in patterns.items()
         }
-        return [f"{topic} ({key.removeprefix('actor_rollout_ref.')})" for topic, key in found.items() if key]
+        return [topic.finding(key.removeprefix("actor_rollout_ref.")) for topic, key in found.items() if key]
 
     def _resolved(self, key: str, depth: int) -> str:
         word = (self.entries.get(key) or self.release.base[key]).value
@@ -406,12 +408,6 @@ def leaves(tree: Mapping[Any, Any]) -> Iterator[tuple[tuple[str, ...], Any]]:
 def _flattened(document: Document) -> Iterator[tuple[str, Word]]:
     for path, value in leaves(document.tree):
         yield ".".join(path), Word("null" if value is None else str(value), document.origin(path))
-
-
-class Routine(str):
-    """A low-priority note on how a config was interpreted, shown in reports but not in the terminal."""
-
-    __slots__ = ()
 
 
 def holding(facts: dict[str, Any]) -> tuple[str, ...]:

@@ -13,6 +13,7 @@ from libra.config.document import apply_overrides
 from libra.config.reading.tree import Document
 from libra.config.validate import validate
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.core.layouts import instances_of
 from libra.cost.config import CostConfig
 from libra.cost.gpu_config import read_gpu_file
@@ -32,8 +33,9 @@ from libra.frameworks.job import (
     Trainer,
     nodes_of,
 )
-from libra.frameworks.settings import Routine, holding
+from libra.frameworks.settings import holding
 from libra.frameworks.train_stages import Stages, buffers_of
+from libra.frameworks.unmodelled import Topic
 from libra.job.loading.profiles import with_profile
 
 _LOGITS_CHUNK_TOKENS: Final = 1024
@@ -126,10 +128,10 @@ class CostModel:
         """The speculative draft length to model, or 0 if it needs an MTP head that the model lacks."""
         return 0 if self.job.drafts_by_mtp and not self.model.has_mtp_head else self.job.draft_tokens
 
-    def unpriced(self) -> list[str]:
+    def unpriced(self) -> list[Finding]:
         """List the configured features whose cost cannot be estimated for this model."""
         if self.job.draft_tokens and not self.draft_tokens:
-            return [f"speculative decoding (the shape of {self.model.name} has no MTP head)"]
+            return [Topic.SPECULATIVE_DECODING.finding(f"the shape of {self.model.name} has no MTP head")]
         return []
 
     def layout_assumptions(self) -> list[str]:
@@ -138,18 +140,15 @@ class CostModel:
         if dp == 1:
             return []
         if not self.model.num_experts:
-            return [
-                Routine(
-                    f"the {dp} data-parallel ranks of a dense model's engine are modelled as separate replicas"
-                )
-            ]
+            text = f"the {dp} data-parallel ranks of a dense model's engine are modelled as separate replicas"
+            return [Finding.detail("engine_layout", text)]
         facts = {
             "engines with data-parallel attention are modelled with expert parallelism": not self.job.cost_settings[
                 _EXPERT_PARALLEL_KEY
             ],
             f"{redundant} redundant experts let an engine's GPUs divide them": redundant,
         }
-        return list(map(Routine, holding(facts)))
+        return [Finding.detail("engine_layout", each) for each in holding(facts)]
 
     def _common(self, job: Job) -> Document:
         settings: dict[str, Any] = {

@@ -4,6 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 from libra.config.unchecked import origin_at
+from libra.core.findings import Finding
 from libra.job.choices import CHOSEN, PLANNED, RESUMED_PLAN
 from libra.job.deriving.assembly import assemble, lifted_limit_notes
 from libra.job.deriving.asynchrony import derive_limits
@@ -11,7 +12,7 @@ from libra.job.deriving.context import (
     cut_at_model_limit,
     derive_lengths,
     derive_preset,
-    task_notes,
+    short_context_warnings,
 )
 from libra.job.deriving.hardware import derive_hardware, derive_model, expand_max_counts, require_inputs
 from libra.job.deriving.mix import derive_mix
@@ -33,7 +34,7 @@ def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
     Raises:
         UserError: If the job is incomplete or invalid.
     """
-    given, before, after = spec.copy(), list[str](), list[str]()
+    given, before, after = spec.copy(), list[Finding](), list[Finding]()
     require_inputs(spec)
     spec.choose({"name": name_of(spec.document)}, CHOSEN)
     if spec.document.stored:
@@ -54,7 +55,7 @@ def derive(spec: Spec, *, has_lengths: bool = False) -> Resolved:
     )
 
 
-def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
+def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[Finding], list[Finding]]:
     """Derive the model, batch sizes and lengths, and return (notes on the rollout table, notes on the task)."""
     derive_hardware(spec)
     derive_model(spec)
@@ -71,5 +72,5 @@ def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[str], list[str]]:
     on_prompts = make_room_for_prompts(spec, partial(has_room_for, spec))
     cut_at_model_limit(spec)
     assumed = derive_preset(spec)
-    notes = [*on_prompts, *(assumed if plays_lengths else []), *task_notes(spec)]
+    notes = [*on_prompts, *(assumed if plays_lengths else []), *short_context_warnings(spec)]
     return table_notes(spec, table), notes

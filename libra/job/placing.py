@@ -19,7 +19,8 @@ from libra.config.engine_layouts import wide_sizes
 from libra.config.schema import ClusterConfig, EngineConfig, ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.core.asynchrony import describe_limits
-from libra.core.errors import Key, Location, Subject, UserError
+from libra.core.errors import TP, Key, Location, Subject, UserError
+from libra.core.findings import Finding
 from libra.core.layouts import gpus_of, instances_of
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.layers import LoraConfig
@@ -280,17 +281,18 @@ def _limit_sequences(spec: Spec) -> None:
                 spec.choose({SEQUENCES: max(1, blocks // 2)}, PLANNED)
 
 
-def placement_note(experiment: ExperimentConfig) -> str:
+def placement_note(experiment: ExperimentConfig) -> Finding:
     """Return a note that tells the user the chosen GPU placement, staleness and context length."""
     rollout, gpu = experiment.heterogeneous_rollout, find_gpu(experiment.hardware_config)
     engines = " and ".join(f"{each.count} x {each}" for each in rollout.instances)
     if rollout.engine.max_num_seqs != EngineConfig().max_num_seqs:
         engines += f" of {rollout.engine.max_num_seqs} sequences"
-    return (
-        f"note: chose {experiment.cluster.num_gpus} x {gpu.name}; engines {engines}; "
+    return Finding.detail(
+        "chosen_placement",
+        f"chose {experiment.cluster.num_gpus} x {gpu.name}; engines {engines}; "
         f"trainer {experiment.train_layout()}, {'colocated' if experiment.colocate else 'on its own GPUs'}; "
         f"{_limits(experiment)}; a context of {rollout.max_model_len:,} tokens; "
-        "--show-config lists the keys"
+        "--show-config lists the keys",
     )
 
 
@@ -352,10 +354,11 @@ def _no_fit_error(spec: Spec, refused: Sequence[tuple[Settings, UserError]]) -> 
     cause = "".join(str(part) for part in error.statement if not isinstance(part, Location | Subject))
     cause, _, advice = cause.removeprefix(": ").partition("; ")
     advice = advice or "".join(map(str, error.fix))
-    if advice.startswith("use a larger tp"):  # No larger TP size is left to try.
+    if TP in error.fix:  # No larger TP size is left to try.
         advice = "add GPUs, or use a smaller model"
     if ways:
-        advice = f"the job would fit {ways}" + (f"; or {advice}" if "works, with" in advice else "")
+        names_a_layout = error.key != INSTANCES and error.fix
+        advice = f"the job would fit {ways}" + (f"; or {advice}" if names_a_layout else "")
     problem = f"no placement fits on {cluster.num_gpus} GPUs, not even the roomiest: {cause}"
     return UserError(problem, place=spec.document.source, fix=advice)
 

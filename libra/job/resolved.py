@@ -20,6 +20,7 @@ from libra.config.unchecked import origin_at
 from libra.controller import Controller
 from libra.core.controller_config import ControllerConfig
 from libra.core.errors import PolicyError, UserError
+from libra.core.findings import Finding
 from libra.core.streams import stream
 from libra.job.choices import Kind, without_choices
 from libra.job.loading.aliases import without_aliases
@@ -74,7 +75,7 @@ class Resolved:
     document: Document
     spec: Spec = dataclasses.field(repr=False, compare=False)
     _executor: ExecutorConfig = dataclasses.field(repr=False)
-    notes: tuple[str, ...] = ()
+    notes: tuple[Finding, ...] = ()
     resolve_again: "Callable[[Document], Resolved] | None" = dataclasses.field(
         default=None, repr=False, compare=False
     )

@@ -13,6 +13,7 @@ from libra.config.reading.tree import Document, Rank
 from libra.config.schema import DEFAULT_KINDS
 from libra.config.unchecked import has_key, origin_at, value_at
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.core.layouts import gpus_of
 from libra.job.choices import (
     KEPT_DEFAULT,
@@ -101,9 +102,8 @@ def resumed(
     if moved := pool_change(stored, job.tree()):
         job, reason = derive(document) if chosen["out_of_memory"] else job, f"{moved} has changed"
     if not is_placed or (moved and chosen["out_of_memory"]):
-        notes.append(
-            f"note: {reason}, so what the job leaves open of its placement and memory plan is chosen again"
-        )
+        text = f"{reason}, so what the job leaves open of its placement and memory plan is chosen again"
+        notes.append(Finding.note("placed_again", text))
     return replace(job, notes=(*notes, *job.notes))
 
 
@@ -132,12 +132,13 @@ def keep_uninherited(document: Document, inherited: Iterable[str], stored: Mappi
             document.replace(key, value, RESUMED)
 
 
-def kept_defaults_note(document: Document) -> list[str]:
+def kept_defaults_note(document: Document) -> list[Finding]:
     """Return a note that names the keys for which a resumed run keeps the defaults that it began with."""
     keys = ", ".join(str(path[-1]) for path, origin in document.origins.items() if origin == KEPT_DEFAULT)
     if not keys:
         return []
-    return [f"note: it began under the earlier defaults of {keys}, and keeps them; a new run gets today's"]
+    text = f"it began under the earlier defaults of {keys}, and keeps them; a new run gets today's"
+    return [Finding.note("kept_defaults", text)]
 
 
 def _has_same_policy(document: Document, stored: Mapping[str, Any], key: str) -> bool:

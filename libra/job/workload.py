@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from math import inf
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Final, cast
 
 import numpy as np
 
@@ -19,15 +19,13 @@ from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.mix import MixWorkload
 from libra.workloads.mixer import Mixer
 from libra.workloads.opening import WorkloadConfig, open_workload
-from libra.workloads.preset import load_preset, preset_names
+from libra.workloads.preset import load_preset
 from libra.workloads.shaping.groups import computed_share, unequal_share
 from libra.workloads.shaping.limits import EpisodeLimits
 from libra.workloads.synthetic import SUPPLY_FACTOR, PresetWorkload
 from libra.workloads.table import Floats, WorkloadSource
 
 DEFAULT_CONTEXT: Final = cast(int, HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default)
-_PREBUILT_PRESETS: Final = {"r2e_gym": "terminal_agent_prebuilt"}
-"""The workload presets for task kinds with prebuilt images, whose sandboxes start in seconds."""
 _MIN_TRAINED_FRACTION: Final = 0.05
 """The lower bound on the fraction of tokens trained on. A train step has a fixed cost even if all its groups
 are skipped.
@@ -70,11 +68,6 @@ def episode_limits(experiment: ExperimentConfig) -> EpisodeLimits | None:
     """Return the episode limits (`workload.limits`), or None unless the workload's kind is `environment`."""
     workload = experiment.workload
     return workload.limits if isinstance(workload, EnvironmentWorkload) else None
-
-
-def own_preset(kind: Any) -> str | None:
-    """Return the name of the synthetic workload preset for an environment such as `r2e_gym`, or None."""
-    return _PREBUILT_PRESETS.get(kind, kind) if kind in preset_names() else None
 
 
 def assumed_preset(resolved: Resolved) -> str | None:

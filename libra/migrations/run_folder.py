@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from libra.core.findings import Finding
 from libra.migrations.config import (
     CONFIG_VERSION,
     CONFIG_VERSION_KEY,
@@ -113,18 +114,19 @@ def stored_policies(known: Mapping[str, Any]) -> dict[str, str]:
     return {role: migrated_hash(digest, known.get("python") or "") for role, digest in policies.items()}
 
 
-def unchecked_code_note(known: Mapping[str, Any], own_roles: Collection[str]) -> str:
-    """Return a note that names the code of which a run has only hashes of another Python's bytecode, or ""."""
+def unchecked_code_note(known: Mapping[str, Any], own_roles: Collection[str]) -> Finding | None:
+    """Return a note that names any code of which a run has only hashes of another Python's bytecode."""
     policies = stored_policies(known)
     hashes: dict[str, Any] = {f"the {role} policy": policies.get(role) for role in own_roles}
     hashes |= {f"the reward {label}": each for label, each in dict(known.get("rewards") or {}).items()}
     hashes |= known["inputs"]["training"] if known.get("inputs") else {}
     unchecked = {name: python for name, each in hashes.items() if (python := other_python(each))}
     if not unchecked:
-        return ""
-    return (
-        f"note: the run knows {' and '.join(unchecked)} only by bytecode of {max(unchecked.values())}, so the "
-        "present code is taken to be the same"
+        return None
+    return Finding.note(
+        "unchecked_code",
+        f"the run knows {' and '.join(unchecked)} only by bytecode of {max(unchecked.values())}, so the "
+        "present code is taken to be the same",
     )
 
 

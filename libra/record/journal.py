@@ -17,6 +17,7 @@ import numpy as np
 
 from libra.core.actions import Step
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.core.ids import NO_ACTION, EndReason
 from libra.migrations.config import CONFIG_VERSION_KEY, config_version
 from libra.migrations.record import is_pickled, pickled_entries
@@ -155,10 +156,12 @@ def _json_entries(file: BufferedReader) -> Iterator[Any]:
 
 
 _STEPS_PER_HEARTBEAT: Final = 10_000
-_RECOVERED: Final = (
-    "the driver was killed: this record was made from its journal, and may lack the last moments"
+_RECOVERED: Final = Finding.note(
+    "killed", "the driver was killed: this record was made from its journal, and may lack the last moments"
 )
-_RUNNING: Final = "the run is still going: this record ends with its last whole step"
+_RUNNING: Final = Finding.note(
+    "still_running", "the run is still going: this record ends with its last whole step"
+)
 _STEP_ENDS: Final = (b'"type":"TrainStepFinished"', b'"type":"WeightsPublished","closes":%d,' % NO_ACTION)
 """The byte patterns that mark a finished train step. The second applies when an external framework trains."""
 

@@ -16,6 +16,7 @@ from math import isfinite, isnan, nan
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from libra.core.findings import Finding
 from libra.core.ids import EndReason
 from libra.migrations.config import CONFIG_VERSION, CONFIG_VERSION_KEY
 from libra.record.schema import SCHEMA_VERSION
@@ -161,6 +162,7 @@ def manifest(
         "compiled": info.compiled,
         "notes": list(info.notes),
         "warnings": list(info.warnings),
+        "findings": [each.plain() for each in (*info.notes, *info.warnings) if isinstance(each, Finding)],
         "cell": None if info.cell is None else dict(info.cell),
         "calibration_id": info.calibration_id,
         "cost_methods": dict(info.cost_methods),

@@ -6,7 +6,6 @@ user may have edited it. Cached hashes identify unedited outputs, so losing the 
 
 import hashlib
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -15,6 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding
+from libra.core.presenting import say
 from libra.system import atomic
 
 PNG_MARK: Final = b"\x89PNG"
@@ -138,7 +139,7 @@ def keep_numbered(path: Path, folder: Path | None = None, why: str = "may have b
     """Rename a file to an unused name such as `plan.1.yaml`, moving it to any `folder`, and tell the user why."""
     names = ((folder or path.parent) / f"{path.stem}.{number}{path.suffix}" for number in count(1))
     kept = path.rename(next(name for name in names if not os.path.lexists(name)))
-    sys.stderr.write(f"note: the earlier {path.name} {why}, and is kept as {kept}\n")
+    say([Finding.note("kept_file", f"the earlier {path.name} {why}, and is kept as {kept}")])
 
 
 def cache_folder(name: str) -> Path:

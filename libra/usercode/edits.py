@@ -12,6 +12,8 @@ from types import FunctionType, ModuleType
 from typing import Any, cast
 
 from libra.core.errors import warn_caller
+from libra.core.findings import Finding
+from libra.core.presenting import say
 from libra.usercode.bytecode import nested_code
 from libra.usercode.digest import code_of
 from libra.usercode.function_source import keep_text
@@ -56,7 +58,7 @@ def reload_edited(*arguments: object) -> None:
             )
     for file in unload_edited(held):
         linecache.checkcache(str(file))
-        sys.stderr.write(f"note: {file} was edited, and is loaded again\n")
+        say([Finding.note("reloaded", f"{file} was edited, and is loaded again")])
 
 
 def remember(name: str) -> None:

@@ -7,6 +7,7 @@ from typing import Final
 import numpy as np
 
 from libra.core.errors import Key, UserError
+from libra.core.findings import Finding
 from libra.system.tables.table import Table
 from libra.workloads.table import Floats
 
@@ -58,7 +59,7 @@ def seconds_of(table: Table, column: str, unit: str | None) -> Floats:
 
 def read_arrivals(
     table: Table, column: str, given: str | None, assumed: str = "s"
-) -> tuple[Floats, list[str]]:
+) -> tuple[Floats, list[Finding]]:
     """Return a column's arrival times in seconds, and a note if their unit is uncertain.
 
     The unit is uncertain if it was assumed, or if it contradicts the column's name.
@@ -89,9 +90,8 @@ def read_arrivals(
         if given
         else "an assumption that workload.time_unit overrides"
     )
-    return seconds, [
-        f"column {name} is read as {_UNIT_NAMES[unit]} ({why}), so arrivals span {np.ptp(seconds):,.6g} s"
-    ]
+    text = f"column {name} is read as {_UNIT_NAMES[unit]} ({why}), so arrivals span {np.ptp(seconds):,.6g} s"
+    return seconds, [Finding.note("time_unit", text, key="workload.time_unit")]
 
 
 def words_of(name: str) -> list[str]:
@@ -121,25 +121,33 @@ def _check_values(table: Table, column: str, seconds: Floats, unit: str) -> None
         raise table.error(int(seconds.argmax()), column, what, (_SET_UNIT, "s, ms, us or ns"))
 
 
-def with_durations_in_seconds(table: Table) -> tuple[Table, list[str]]:
+def with_durations_in_seconds(table: Table) -> tuple[Table, list[Finding]]:
     """Convert duration columns to seconds if their name in the file specifies another unit.
 
     Return the new table and a note for each converted column.
     """
-    notes: list[str] = []
+    notes: list[Finding] = []
     for column in _DURATIONS:
         name = table.labels.get(column, column)
         if column in table.columns and (unit := unit_in_name(name, DURATION_UNITS) or "s") != "s":
             seconds = table.floats(column, required=False) / DURATION_UNITS[unit]
             table = table.with_columns(**{column: np.where(np.isnan(seconds), "", seconds.astype(str))})
-            notes.append(f"column {name} is read as {_UNIT_NAMES.get(unit, unit)}, as its name says")
+            notes.append(
+                Finding.detail(
+                    "time_unit", f"column {name} is read as {_UNIT_NAMES.get(unit, unit)}, as its name says"
+                )
+            )
     return table, notes
 
 
-def rebased(arrival_s: Floats, notes: list[str]) -> Floats:
+def rebased(arrival_s: Floats, notes: list[Finding]) -> Floats:
     """Shift arrival times to start at 0 if the first is later than 1 s, and record that in `notes`."""
     first_s = float(np.min(arrival_s))
     if first_s <= _LATE_START_S:
         return arrival_s
-    notes.append(f"the first arrival is at {first_s:.12g} s: times are shifted to start at 0")
+    notes.append(
+        Finding.detail(
+            "shifted_arrivals", f"the first arrival is at {first_s:.12g} s: times are shifted to start at 0"
+        )
+    )
     return arrival_s - first_s

@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from libra.core.averages import mean
 from libra.core.errors import UserError
+from libra.core.findings import Finding, notes_in, warnings_in
 from libra.system.attempts import attempts_of
 from libra.system.tables.writing import is_frame, stored_frame
 from libra.workloads.formats.detect import read_trace
@@ -181,11 +182,11 @@ class TraceSummary:
 
 
 class OpenedTrace(NamedTuple):
-    """A trace opened as a workload source, with notes on what was assumed, filled in or omitted."""
+    """A trace opened as a workload source, with what was assumed, filled in or omitted."""
 
     kind: Literal["turns", "requests", "run"]
     source: WorkloadSource
-    notes: list[str]
+    findings: list[Finding]
     format: str
 
 
@@ -226,10 +227,10 @@ def check_trace(
         num_trajectories=figures["num_trajectories"],
         num_turns=figures["num_turns"],
         figures=figures,
-        problems=tuple(opened.notes),
+        problems=(*warnings_in(opened.findings), *notes_in(opened.findings)),
         format=opened.format,
         overview=tuple(overview(parts)),
-        warnings=tuple(source.warnings) if isinstance(source, TurnTableSource) else (),
+        warnings=tuple(warnings_in(opened.findings)),
     )
 
 
@@ -254,15 +255,15 @@ def open_trace(path: Path, options: ReadOptions | None = None) -> OpenedTrace:
     if trace.kind == "turns":
         table = TurnTableWorkload(path=str(path), repeat=1, columns=dict(options.columns))
         turns = TurnTableSource(table, seed=0, n_samples=1, base_dir=Path(), trace=trace)
-        return OpenedTrace(trace.kind, turns, [*turns.warnings, *turns.notes], trace.format)
+        return OpenedTrace(trace.kind, turns, turns.findings, trace.format)
     source = RequestTraceSource(RequestTraceWorkload(path=str(path)), base_dir=Path(), trace=trace)
-    return OpenedTrace(trace.kind, source, [*trace.warnings, *source.notes], trace.format)
+    return OpenedTrace(trace.kind, source, source.findings, trace.format)
 
 
 def _open_run(path: Path) -> OpenedTrace:
     if is_recorded_run(path):
         recorded = RecordedSource(path)
-        return OpenedTrace("run", recorded, recorded.notes, "Libra")
+        return OpenedTrace("run", recorded, recorded.findings, "Libra")
     return OpenedTrace("run", RunSource(RunWorkload(path=str(path)), base_dir=Path()), [], "Libra")
 
 

@@ -14,6 +14,7 @@ import numpy as np
 from pydantic import Field
 
 from libra.core.errors import Key, Part, UserError, changed
+from libra.core.findings import Finding
 from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.core.views import ClusterView
@@ -108,10 +109,11 @@ def under_source(message: str, name: str) -> str:
     )
 
 
-def about_source(message: str, name: str) -> str:
-    """Add a data source's name to a note or warning. If `name` is empty, return the message unchanged."""
-    label, rest = re.split(r"(?<=^warning: )|(?<=^note: )|^(?!warning: |note: )", message, maxsplit=1)
-    return f"{label}source {name}: {under_source(rest, name)}" if name else message
+def about_source(finding: Finding, name: str) -> Finding:
+    """Add a data source's name to a finding. If `name` is empty, return the finding unchanged."""
+    return (
+        finding.with_keys(lambda text: under_source(text, name)).about(f"source {name}") if name else finding
+    )
 
 
 @contextmanager

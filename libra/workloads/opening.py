@@ -10,6 +10,7 @@ from typing import Final, assert_never
 import numpy as np
 
 from libra.core.errors import Key, UserError
+from libra.core.findings import Finding, with_code
 from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.workloads.environment import EnvironmentWorkload, keys_under_simulated, under_simulated
@@ -17,6 +18,7 @@ from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source
 from libra.workloads.mix import MixedSource, MixPart, MixWorkload, in_source, source_seed
 from libra.workloads.parquet import RunSource, RunWorkload
+from libra.workloads.preset import preset_of_task
 from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
 from libra.workloads.request_trace import RequestTraceSource, RequestTraceWorkload
 from libra.workloads.shaping.epochs import Epochs, LimitedSource
@@ -29,6 +31,7 @@ from libra.workloads.shaping.groups import (
 )
 from libra.workloads.shaping.limits import (
     EpisodeLimits,
+    EpisodeLoss,
     Limits,
     chunks_of,
     episode_loss,
@@ -36,6 +39,7 @@ from libra.workloads.shaping.limits import (
     truncation_notes,
     turns_within,
 )
+from libra.workloads.shaping.tool_times import NO_TOOL_TIMES, missing_tool_times
 from libra.workloads.synthetic import SUPPLY_FACTOR, PresetWorkload, SyntheticSource
 from libra.workloads.table import Chunk, Floats, Ints, TurnData, WorkloadSource
 from libra.workloads.turn_columns import facts_beside
@@ -50,7 +54,7 @@ WorkloadConfig = (
     | MixWorkload
 )
 """The union of all workload configs, discriminated by `kind`."""
-_SourceWithNotes = (
+_SourceWithFindings = (
     TurnTableSource | RequestTraceSource | RecordedSource | RegroupedSource | SampledSource | LimitedSource
 )
 
@@ -67,6 +71,7 @@ def open_workload(
     trained_groups: int | None = None,
     episode: EpisodeLimits | None = None,
     needed_groups: int = 0,
+    task_preset: str | None = None,
 ) -> WorkloadSource:
     """Create the source of trajectories that a workload config describes.
 
@@ -77,6 +82,7 @@ def open_workload(
             their recorded groups.
         episode: The episode limits of the training job being simulated.
         needed_groups: A workload with fewer groups is repeated, unless it sets `num_epochs`.
+        task_preset: The workload preset that supplies the tool times if a table has none.
 
     Raises:
         UserError: If a file cannot be used as a workload.
@@ -94,7 +100,7 @@ def open_workload(
                 RequestTraceSource(config, base_dir=base_dir), config, episode, Epochs(config.num_epochs)
             )
         case TurnTableWorkload() | RunWorkload():
-            trace = _open_trace(config, seed, n_samples, base_dir, trained_groups)
+            trace = _open_trace(config, seed, n_samples, base_dir, trained_groups, task_preset)
             # Filling groups would change the load of a trace with arrival times.
             is_trained = trained_groups and trace.supply is Supply.PULL
             if is_trained and config.regroup:
@@ -116,13 +122,12 @@ def open_workload(
                     trained_groups=trained_groups,
                     episode=config.limits,
                     needed_groups=needed_groups,
+                    task_preset=preset_of_task(config.environment.get("kind")),
                 )
             except UserError as error:
                 raise keys_under_simulated(error) from None
-            if isinstance(source, _SourceWithNotes):
-                source.notes = [under_simulated(note) for note in source.notes]
-            if isinstance(table := trace_of(source), TurnTableSource):
-                table.warnings = [under_simulated(warning) for warning in table.warnings]
+            if isinstance(source, _SourceWithFindings):
+                source.findings = [each.with_keys(under_simulated) for each in source.findings]
             return source
         case EnvironmentWorkload():
             raise UserError(
@@ -181,21 +186,34 @@ def _open_trace(
     n_samples: int,
     base_dir: Path,
     trained_groups: int | None,
+    task_preset: str | None,
 ) -> WorkloadSource:
     if isinstance(config, TurnTableWorkload):
-        return TurnTableSource(
-            config, seed=seed, n_samples=n_samples, base_dir=base_dir, trained_groups=trained_groups
+        table = TurnTableSource(
+            config,
+            seed=seed,
+            n_samples=n_samples,
+            base_dir=base_dir,
+            trained_groups=trained_groups,
+            task_preset=task_preset,
         )
+        if lacking := with_code(table.findings, NO_TOOL_TIMES):
+            raise missing_tool_times(lacking[0])
+        return table
     path = base_dir / config.path
     run = RecordedSource(path) if is_recorded_run(path) else RunSource(config, base_dir=base_dir)
     steps: dict[int, int] = {}
     if isinstance(run, RecordedSource):
         run.pace(has_trainer=bool(trained_groups))
         steps = run.group_steps() if trained_groups and run.supply is Supply.PULL else {}
-        run.notes += share_notes(np.array([*steps.values()]), trained_groups, config.order) if steps else []
+        run.findings += (
+            share_notes(np.array([*steps.values()]), trained_groups, config.order) if steps else []
+        )
     num_groups = len(steps) or (len(group_sizes(run)) if trained_groups else 0)
     if chosen_order(config.order, seed, num_groups, trained_groups) == "sample" and run.supply is Supply.PULL:
-        return SampledSource(run, stream(seed, "workload.order"), workload_notes(run), steps, trained_groups)
+        return SampledSource(
+            run, stream(seed, "workload.order"), workload_findings(run), steps, trained_groups
+        )
     return run
 
 
@@ -203,7 +221,7 @@ def _regrouped(trace: WorkloadSource, n_samples: int) -> WorkloadSource:
     sizes = trace.group_sizes() if isinstance(trace, TurnTableSource) else group_sizes(trace)
     if (sizes == n_samples).all():
         return trace
-    return RegroupedSource(trace, sizes, n_samples, workload_notes(trace))
+    return RegroupedSource(trace, sizes, n_samples, workload_findings(trace))
 
 
 def trace_of(source: WorkloadSource) -> WorkloadSource:
@@ -217,14 +235,20 @@ def _limited(
     trace: WorkloadSource, limits: Limits, episode: EpisodeLimits | None, epochs: Epochs
 ) -> WorkloadSource:
     loss = episode_loss(_recorded_turns(trace), limits, episode) if episode else None
-    ended = [str(loss)] if loss else []
+    ended = [_loss_finding(loss)] if loss else []
     if not token_limits(limits) and not ended and epochs.count == 1 and not epochs.needed_groups:
         return trace
     cut = truncation_notes(_recorded_turns(trace), limits) if token_limits(limits) else []
-    source = LimitedSource(trace, limits, [*workload_notes(trace), *cut, *ended], episode, epochs)
-    if loss and loss.token_fraction > _MAX_LOST_FRACTION:
-        source.warnings.append(f"{loss}, or check that the table belongs to this task")
-    return source
+    return LimitedSource(trace, limits, [*workload_findings(trace), *cut, *ended], episode, epochs)
+
+
+def _loss_finding(loss: EpisodeLoss) -> Finding:
+    found = loss.finding()
+    if loss.token_fraction <= _MAX_LOST_FRACTION:
+        return found
+    return Finding.warning(
+        found.code, found.text, f"{found.fix}, or check that the table belongs to this task"
+    )
 
 
 def _recorded_turns(trace: WorkloadSource) -> list[Chunk] | list[TurnData]:
@@ -300,18 +324,11 @@ class NamingSource:
         return chunk
 
 
-def workload_notes(source: WorkloadSource) -> list[str]:
-    """Return notes on what was assumed, filled in or omitted while reading the workload."""
+def workload_findings(source: WorkloadSource) -> list[Finding]:
+    """Return what was assumed, filled in or omitted while reading the workload."""
     if isinstance(source, SyntheticSource):
         return source.episode_notes()
-    return list(source.notes) if isinstance(source, _SourceWithNotes) else []
-
-
-def workload_warnings(source: WorkloadSource) -> list[str]:
-    """Return warnings about data invented or lost while reading a trace, to be shown with every result."""
-    trace = trace_of(source)
-    of_limits = source.warnings if isinstance(source, LimitedSource) else []
-    return [*(trace.warnings if isinstance(trace, TurnTableSource) else []), *of_limits]
+    return list(source.findings) if isinstance(source, _SourceWithFindings) else []
 
 
 def workload_files(config: WorkloadConfig, *, base_dir: Path) -> list[Path]:

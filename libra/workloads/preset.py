@@ -24,6 +24,8 @@ from libra.workloads.table import Floats
 _TAIL_Z = 6.0
 """The z-score to which the outer segments are extrapolated. One draw in 10^9 exceeds it."""
 _QUADRATURE_POINTS = 4096
+_PREBUILT_PRESETS = {"r2e_gym": "terminal_agent_prebuilt"}
+"""The presets for tasks with prebuilt images, whose sandboxes start in seconds."""
 
 
 @dataclass(frozen=True)
@@ -177,6 +179,13 @@ def preset_names() -> tuple[str, ...]:
     """Return the sorted names of the built-in workload presets."""
     files = resources.files("libra.workloads.presets").iterdir()
     return tuple(sorted(entry.name[: -len(".yaml")] for entry in files if entry.name.endswith(".yaml")))
+
+
+def preset_of_task(kind: object) -> str | None:
+    """Return the name of the workload preset that describes a built-in task such as `r2e_gym`, or None."""
+    if not isinstance(kind, str):
+        return None
+    return _PREBUILT_PRESETS.get(kind, kind if kind in preset_names() else None)
 
 
 @cache

@@ -11,7 +11,9 @@ import numpy as np
 import pyarrow.parquet as pq
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding, Level, counted
 from libra.core.ids import DropReason, Place, Supply
+from libra.record.findings import stored_warnings
 from libra.system.attempts import ATTEMPTS, HOST_JOB_FILE, attempts_of
 from libra.workloads.shaping.sequences import with_resumed_turns
 from libra.workloads.shaping.shared_prefixes import read_prefixes
@@ -150,7 +152,7 @@ class RecordedSource:
     """A workload source that replays the completed trajectories of a recorded run.
 
     Trajectories keep their lengths, tools and outcomes. As in the recorded run, they either arrive at fixed
-    times or are fetched on demand. Dropped and unfinished trajectories are omitted and counted in `notes`. A
+    times or are fetched on demand. Dropped and unfinished trajectories are omitted and counted in `findings`. A
     turn that took several attempts gets the first attempt's prompt and the sum of the outputs.
 
     Missing information is filled in as follows:
@@ -169,9 +171,10 @@ class RecordedSource:
         self._has_forks = bool(trajectories["forked_tokens"].any())
         self._has_sources = bool((trajectories["data_source"] != "").any())
         ended = trajectories["place"].isin(_ENDED)
-        self.notes = self._omission_notes(trajectories, ended)
+        self.findings = self._omission_notes(trajectories, ended)
         if any(directory.glob(f"{ATTEMPTS}/.*.partial")):
-            self.notes.append(f"a later attempt of {directory} is running or was killed: left out")
+            text = f"a later attempt of {directory} is running or was killed: left out"
+            self.findings.append(Finding.note("later_attempt", text))
         self._trajectories = trajectories[ended].sort_values("trajectory_id", ignore_index=True)
         if self._trajectories.empty:
             raise UserError(f"{directory}: no trajectory of this run finished; there is nothing to play")
@@ -191,18 +194,18 @@ class RecordedSource:
     def pace(self, *, has_trainer: bool) -> None:
         """Let a simulated trainer fetch a recorded verl job's prompts on demand, ignoring their arrival times.
 
-        Those times only show when verl was ready for more prompts. The job's warnings are added to `notes`.
+        Those times only show when verl was ready for more prompts. The job's warnings are added to `findings`.
         Records of other jobs are unaffected.
         """
         if not (self._directory / HOST_JOB_FILE).is_file():
             return
-        self.notes += json.loads((self._directory / "manifest.json").read_bytes())["warnings"]
+        manifest = json.loads((self._directory / "manifest.json").read_bytes())
+        self.findings += [each.at(Level.NOTE) for each in stored_warnings(manifest)]
         if has_trainer:
             self.supply = Supply.PULL
         else:
-            self.notes.append(
-                "without a trainer, the recorded job's arrival times pace the run, which hides gains; set train_gpus"
-            )
+            text = "without a trainer, the recorded job's arrival times pace the run, which hides gains"
+            self.findings.append(Finding.note("paced_by_record", text, "set train_gpus", key="train_gpus"))
 
     def group_steps(self) -> dict[int, int]:
         """Map each group id to the step that trained the group, or return {} if no steps were recorded.
@@ -276,28 +279,27 @@ class RecordedSource:
             return chunk
         return with_resumed_turns(chunk, turns["cached_tokens"].fillna(0).to_numpy(np.int64))
 
-    def _omission_notes(self, trajectories: Any, ended: Any) -> list[str]:
+    def _omission_notes(self, trajectories: Any, ended: Any) -> list[Finding]:
         """Return notes on the unfinished and dropped trajectories, which the replay omits.
 
         A caveat is added if the dropped trajectories are likely to be the longest.
         """
         dropped = trajectories["place"].isin([Place.DROPPED.value, Place.SKIPPED.value])
-        notes: list[str] = []
-        if count := (~ended & ~dropped).sum():
-            notes.append(f"{count} trajectories were unfinished when the run ended, and are left out")
+        unfinished = Finding.detail(
+            "unfinished", "trajectories were unfinished when the run ended, and are left out"
+        )
+        notes = counted(int((~ended & ~dropped).sum()), unfinished)
         if not dropped.any():
             return notes
         rows = read_columns(self._directory, "trajectories", ["drop_reason"])
         reasons = rows["drop_reason"].astype(object)[dropped]
         counts = reasons.fillna(DropReason.SKIPPED.value).value_counts()
         listed = ", ".join(f"{count} {reason}" for reason, count in sorted(counts.items()))
-        note = f"{dropped.sum()} trajectories were dropped by the recorded run ({listed}), and are left out"
-        if any(reason.value in counts for reason in _LONG_TAIL_DROP_REASONS):
-            note += (
-                "; those are mostly the longest, so the tail is missing and this workload is shorter than the "
-                "real one; record a run that drops none"
-            )
-        return [*notes, note]
+        text = f"{dropped.sum()} trajectories were dropped by the recorded run ({listed}), and are left out"
+        if not any(reason.value in counts for reason in _LONG_TAIL_DROP_REASONS):
+            return [*notes, Finding.detail("dropped", text)]
+        text += "; those are mostly the longest, so this workload lacks the real one's tail"
+        return [*notes, Finding.note("dropped", text, "record a run that drops none")]
 
     def _merged_turns(self, turns: Any) -> Any:
         turns = turns.astype({"tool_name": object, "tool_status": object})

@@ -12,12 +12,13 @@ from typing import Literal
 import numpy as np
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding, counted
 from libra.core.ids import Supply
 from libra.system.tables.table import Table
 from libra.workloads.arrivals import rebased
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.serving import BlockHashes
-from libra.workloads.formats.trace import BLOCK_TOKENS, TIME_COLUMNS, ReadOptions, TimeUnit, Trace, counted
+from libra.workloads.formats.trace import BLOCK_TOKENS, TIME_COLUMNS, ReadOptions, TimeUnit, Trace
 from libra.workloads.shaping.limits import check_limits, truncated_prefix
 from libra.workloads.table import Chunk, Floats, Ints, Prefix, TurnData
 
@@ -66,7 +67,7 @@ class RequestTraceSource:
         trace: The parsed file, if it has already been read.
 
     Attributes:
-        notes: Messages about values that were filled in.
+        findings: What was assumed or filled in.
     """
 
     supply = Supply.PUSH
@@ -76,9 +77,9 @@ class RequestTraceSource:
         trace = trace or read_trace(base_dir / config.path, "requests", options)
         table = trace.table
         arrival_s, self._prompt, self._output, notes = read_requests(table)
-        self.notes = [*trace.notes, *notes]
+        self.findings = [*trace.findings, *notes]
         self._arrival_s = (
-            rebased(arrival_s, self.notes) if config.rebase_times else arrival_s
+            rebased(arrival_s, self.findings) if config.rebase_times else arrival_s
         ) / config.rate_scale
         self._names = table.columns.get("request_id")
         self._hashes: BlockHashes | None = None
@@ -86,14 +87,17 @@ class RequestTraceSource:
         if "hash_ids" in table.columns:
             self._hashes = BlockHashes(table, self._prompt, trace.block_tokens)
             what = f"requests have more or fewer hash_ids than blocks of {trace.block_tokens} tokens"
-            self.notes += counted(self._hashes.num_misfits, what)
+            self.findings += counted(self._hashes.num_misfits, Finding.detail("misfit_hashes", what))
         else:
-            self._prefixes = link_prefixes(table, self._prompt, self._output, trace.block_tokens, self.notes)
+            self._prefixes = link_prefixes(
+                table, self._prompt, self._output, trace.block_tokens, self.findings
+            )
             if any(self._prefixes):
-                self.notes.append(
+                text = (
                     "shared prefixes are guessed from reused_prefix_blocks, which can overstate cache hits "
-                    "several times; a trace with hash_ids is exact"
+                    "several times"
                 )
+                self.findings.append(Finding.note("guessed_prefixes", text, "a trace with hash_ids is exact"))
         self._num = table.num_rows
         self._next = 0
 
@@ -150,7 +154,7 @@ class RequestTraceSource:
         )
 
 
-def read_requests(table: Table) -> tuple[Floats, Ints, Ints, list[str]]:
+def read_requests(table: Table) -> tuple[Floats, Ints, Ints, list[Finding]]:
     """Return each request's arrival time, prompt tokens and output tokens, plus any notes.
 
     Raises:
@@ -169,12 +173,14 @@ def read_requests(table: Table) -> tuple[Floats, Ints, Ints, list[str]]:
             f"{arrival_s[row]:g} is before {arrival_s[row - 1]:g} of the request above; sort by arrival",
         )
     prompt, output = table.ints("prompt_tokens", minimum=1), table.ints("output_tokens")
-    notes = counted(int((output == 0).sum()), "requests with 0 output tokens count as 1")
+    notes = counted(
+        int((output == 0).sum()), Finding.detail("empty_outputs", "requests with 0 output tokens count as 1")
+    )
     return arrival_s, prompt, np.maximum(output, 1), notes
 
 
 def link_prefixes(
-    table: Table, prompt: Ints, output: Ints, block_tokens: int, notes: list[str]
+    table: Table, prompt: Ints, output: Ints, block_tokens: int, notes: list[Finding]
 ) -> list[Prefix]:
     """Estimate the prompt prefix that each request shares with earlier requests.
 
@@ -214,5 +220,10 @@ def link_prefixes(
         if size not in latest:
             insort(sizes, size)
         latest[size] = row
-    notes += counted(unlinked, "requests reuse more blocks than any earlier request has: not linked")
+    notes += counted(
+        unlinked,
+        Finding.detail(
+            "unlinked_prefixes", "requests reuse more blocks than any earlier request has: not linked"
+        ),
+    )
     return prefixes

@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from libra.core.errors import Key, UserError
+from libra.core.findings import Finding
 from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.workloads.job_load import EpisodeSlots
@@ -445,7 +446,7 @@ class SyntheticSource:
         )
         return truncated(drawn, self._config, self.episode)
 
-    def episode_notes(self) -> list[str]:
+    def episode_notes(self) -> list[Finding]:
         """Return notes on how much output the training job's episode limits truncate.
 
         The estimate uses the last batch of trajectories, whose lengths have drifted the most.
@@ -455,7 +456,7 @@ class SyntheticSource:
         whole = copy(self)
         whole.episode = None
         loss = episode_loss([whole.chunk(self.num_chunks - 1)], self._config, self.episode)
-        return [f"in a sample of the preset, {loss}"] if loss else []
+        return [loss.finding("in a sample of the preset, ")] if loss else []
 
     def redrawn(self, group_id: int, draw: int) -> Chunk:
         """Generate new trajectories for the prompts of the batch that contains `group_id`.

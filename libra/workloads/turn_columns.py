@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding, counted
 from libra.system.tables.reader import read_table
 from libra.system.tables.table import Table
 from libra.workloads.formats.tokens import CHARS_PER_TOKEN
@@ -20,15 +21,15 @@ from libra.workloads.formats.trace import (
     SOURCE_COLUMNS,
     TASK_COLUMNS,
     TOOL_COLUMNS,
-    counted,
 )
 from libra.workloads.preset import NO_TOOL
+from libra.workloads.shaping.missing_values import filled_from_others
 from libra.workloads.shaping.repairs import numbered, prompts_by_source
 from libra.workloads.shaping.sequences import estimated_prefixes, predecessors
 from libra.workloads.table import TOOL_STATUS_CODES, Floats, Ints
 
 _SUCCESS, _FAILURE, _TIMEOUT = (TOOL_STATUS_CODES.index(name) for name in ("success", "failure", "timeout"))
-NO_TASKS = "no task column: every trajectory is its own prompt"
+NO_TASKS: Final = Finding.detail("no_prompt_ids", "no task column: every trajectory is its own prompt")
 
 AGENT: Final = "agent"
 _CALL_TIMES: Final = ("call_start_s", "call_end_s")
@@ -38,13 +39,14 @@ _CALL_TIMES: Final = ("call_start_s", "call_end_s")
 class TurnColumns:
     """The per-turn arrays of a whole trace, with trajectories in file order and their turns in sequence.
 
-    Fields not listed here are as in `Chunk`, except that `prefix_tokens` is 0 for first turns.
+    Fields not listed here are as in `Chunk`, except that `prefix_tokens` is 0 for first turns, and that
+    `tool_latency_s` is NaN where the table has no time.
 
     Attributes:
         names: Each trajectory's id in the file.
         first_turn: Offsets, such that trajectory i has the turns `first_turn[i]:first_turn[i + 1]`.
         rows: Each turn's row in the file.
-        notes: Messages that count the missing values filled in.
+        findings: What was assumed for missing values.
     """
 
     names: tuple[str, ...]
@@ -58,7 +60,7 @@ class TurnColumns:
     tool_status: Ints
     payload_tokens: Ints
     tool_names: tuple[str, ...]
-    notes: tuple[str, ...]
+    findings: tuple[Finding, ...]
     turns_back: Ints | None = None
     overlap_s: Floats | None = None
 
@@ -78,10 +80,12 @@ def read_columns(
     names, first_turn, rows = _order(table)
     rows = _in_call_order(table, rows, first_turn)
     back = _turns_back_of(table, rows, first_turn)
-    notes: list[str] = []
+    notes: list[Finding] = []
     prompt = table.ints("prompt_tokens", minimum=1)[rows]
     output = table.ints("output_tokens")[rows]
-    notes += counted(int((output == 0).sum()), "turns with 0 output tokens count as 1")
+    notes += counted(
+        int((output == 0).sum()), Finding.detail("empty_outputs", "turns with 0 output tokens count as 1")
+    )
     output = np.maximum(output, 1)
     starts = first_turn[:-1]
     is_first = np.zeros(len(rows), dtype=np.bool_)
@@ -93,10 +97,10 @@ def read_columns(
     latency, overlap_s = _timed_waits(
         table, rows, first_turn, back, optional_floats(table, "tool_latency_s", rows)
     )
-    has_call = ~np.roll(is_first, -1) | (np.array(tool_names)[tool] != NO_TOOL)
-    has_tools = tool_column is not None or not is_first.all()
-    tool_notes = notes if has_tools else []
-    tool_notes += counted(int((np.isnan(latency) & has_call).sum()), "turns without tool_latency_s: 0 s")
+    is_call = ~np.roll(is_first, -1) & (np.array(tool_names)[tool] != NO_TOOL)
+    ok = table.flags("tool_ok")[rows] if "tool_ok" in table.columns else np.full(len(rows), np.nan)
+    ok, drawn = filled_from_others(ok, is_call, tool, "tool calls", "tool_ok")
+    notes += drawn
     known = np.full(len(rows), -1) if shared_tokens is None else shared_tokens[rows]
     if "shared_tokens" in table.columns:
         given = np.minimum(
@@ -112,11 +116,11 @@ def read_columns(
         output_tokens=output,
         prefix_tokens=prefix,
         tool=tool,
-        tool_latency_s=np.nan_to_num(latency, nan=0.0),
-        tool_status=_statuses(table, rows, has_call, latency, tool_timeout_s, tool_notes),
-        payload_tokens=_payloads(table, rows, prompt, output, is_first, tool_notes),
+        tool_latency_s=latency,
+        tool_status=_statuses(table, rows, ok, latency, tool_timeout_s),
+        payload_tokens=_payloads(table, rows, prompt, output, is_first),
         tool_names=tool_names,
-        notes=tuple(notes),
+        findings=tuple(notes),
         turns_back=back,
         overlap_s=overlap_s,
     )
@@ -157,16 +161,7 @@ def _order(table: Table) -> tuple[tuple[str, ...], Ints, Ints]:
     return tuple(names), first_turn.astype(np.int64), rows
 
 
-def _statuses(
-    table: Table,
-    rows: Ints,
-    has_call: npt.NDArray[np.bool_],
-    latency: Floats,
-    tool_timeout_s: float | None,
-    notes: list[str],
-) -> Ints:
-    ok = table.flags("tool_ok")[rows] if "tool_ok" in table.columns else np.full(len(rows), np.nan)
-    notes += counted(int((np.isnan(ok) & has_call).sum()), "turns without tool_ok: success")
+def _statuses(table: Table, rows: Ints, ok: Floats, latency: Floats, tool_timeout_s: float | None) -> Ints:
     status = np.where(ok == 0.0, _FAILURE, _SUCCESS)
     marked = np.zeros(len(rows), dtype=np.bool_)
     if "timeout" in table.columns:
@@ -179,14 +174,7 @@ def _statuses(
     return np.where(marked, _TIMEOUT, status).astype(np.int64)
 
 
-def _payloads(
-    table: Table,
-    rows: Ints,
-    prompt: Ints,
-    output: Ints,
-    is_first: npt.NDArray[np.bool_],
-    notes: list[str],
-) -> Ints:
+def _payloads(table: Table, rows: Ints, prompt: Ints, output: Ints, is_first: npt.NDArray[np.bool_]) -> Ints:
     """Return each turn's tool result size in tokens, as recorded or estimated as characters / 4.
 
     A missing size defaults to the growth of the next prompt, or 0 after a final turn.
@@ -199,11 +187,7 @@ def _payloads(
         recorded = optional_floats(table, "payload_tokens", rows)
     elif "payload_chars" in table.columns:
         recorded = np.floor(optional_floats(table, "payload_chars", rows) / CHARS_PER_TOKEN + 0.5)
-    missing = np.isnan(recorded)
-    notes += counted(
-        int(missing.sum()), "turns have no payload size, so the growth of the next prompt is used"
-    )
-    return np.rint(np.where(missing, grown, recorded)).astype(np.int64)
+    return np.rint(np.where(np.isnan(recorded), grown, recorded)).astype(np.int64)
 
 
 def optional_floats(table: Table, name: str, rows: Ints) -> Floats:
@@ -233,7 +217,7 @@ class TrajectoryFacts:
     prompt_id: Ints
     reward: Floats
     arrival_s: Floats | None
-    notes: tuple[str, ...]
+    findings: tuple[Finding, ...]
     has_prompts: bool = True
     data_source: tuple[str, ...] | None = None
 
@@ -251,13 +235,17 @@ def read_facts(table: Table, turns: TurnColumns, beside: Path | None) -> Traject
     second = None if other is None else read_table(other, wanted)
     if second is not None:
         second.require("trajectory_id")
-    notes: list[str] = []
+    notes: list[Finding] = []
     tasks = own.text(TASK_COLUMNS) or _look_up_column(second, turns.names, TASK_COLUMNS)
     if tasks is None:
         prompt_id = np.arange(len(turns.names))
         notes.append(NO_TASKS)
     else:
         prompt_id = numbered([task or f"\0{row}" for row, task in enumerate(tasks)])
+        alone = Finding.warning(
+            "some_prompt_ids", "trajectories have no prompt id, so each is a prompt of its own"
+        )
+        notes += counted(sum(not task for task in tasks), alone)
     sources = own.text(SOURCE_COLUMNS) or _look_up_column(second, turns.names, SOURCE_COLUMNS)
     if sources is not None:
         sources = tuple(name.strip() for name in sources)
@@ -265,8 +253,10 @@ def read_facts(table: Table, turns: TurnColumns, beside: Path | None) -> Traject
     reward = own.rewards(notes)
     if reward is None:
         reward = _look_up_rewards(second, turns.names)
-    notes += counted(int(np.isnan(reward).sum()), "trajectories without reward")
-    return TrajectoryFacts(prompt_id, reward, own.arrival(), tuple(notes), tasks is not None, sources)
+    reward, drawn = filled_from_others(
+        reward, np.full(len(reward), True), prompt_id, "trajectories", "reward"
+    )
+    return TrajectoryFacts(prompt_id, reward, own.arrival(), (*notes, *drawn), tasks is not None, sources)
 
 
 class _TrajectoryColumns:
@@ -293,7 +283,7 @@ class _TrajectoryColumns:
         firsts: list[int] = codes[self._rows].tolist()
         return [texts[code] for code in firsts]
 
-    def rewards(self, notes: list[str]) -> Floats | None:
+    def rewards(self, notes: list[Finding]) -> Floats | None:
         """Return each trajectory's last nonzero reward, or None if the table has no reward column.
 
         The reward is 0 if all of a trajectory's rewards are zero, and NaN if all are missing.
@@ -305,7 +295,10 @@ class _TrajectoryColumns:
         starts = self._turns.first_turn[:-1]
         low, high = np.fmin.reduceat(values, starts), np.fmax.reduceat(values, starts)
         notes += counted(
-            int((low < high).sum()), "trajectories whose turns differ in reward: the last that is not 0"
+            int((low < high).sum()),
+            Finding.detail(
+                "mixed_rewards", "trajectories whose turns differ in reward: the last that is not 0"
+            ),
         )
         last = np.maximum.reduceat(np.where(np.abs(values) > 0, np.arange(len(values)), -1), starts)
         return np.where(last >= 0, values[last], high)

@@ -14,6 +14,7 @@ from typing import Any, Final
 from libra.config.reading.tree import Document
 from libra.core.asynchrony import NO_AGE_LIMIT, plain_number
 from libra.core.errors import UserError, without_place
+from libra.core.findings import Finding
 from libra.frameworks.job import MAX_GPUS, Deployment, Mode
 from libra.frameworks.options import GPU, GPUS
 from libra.job.findings.margins import error_of
@@ -230,8 +231,8 @@ class _Adviser:
     def _warn_if_faster(self, changes: list[str], document: Document, rival: Option, why: str) -> None:
         step_s = self._timer.times(document).step_s + self._timer.unexplained_s
         if LEAST_MEMORY_GAIN * step_s < (rival.step_s or 0.0):
-            text = f"{'  '.join(changes)} takes a simulated {step_s:,.0f} s a step, {NOT_ADVISED} {why}"
-            self._prepared.warnings.append(text)
+            text = f"{'  '.join(changes)} takes a simulated {step_s:,.0f} s a step, but is not advised, since {why}"
+            self._prepared.warnings.append(Finding.warning(NOT_ADVISED, text))
 
     def _step_s(self, space: Any, setup: Any) -> float:
         return self._timer.times(_document(space, setup)).step_s

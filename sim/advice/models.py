@@ -10,12 +10,12 @@ from typing import Any, Final
 
 from libra.config.model_files import locate_model
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.cost.hardware import Model, catalogue, catalogue_name_of_hub_id, find_model, model_names
 from libra.cost.model_config import is_hub_id
 from libra.frameworks.files import is_file
 from libra.frameworks.job import Job, Scorer
 from libra.frameworks.options import MODEL, setting
-from libra.frameworks.settings import Routine
 from sim.advice.readers.source import Source
 
 _NO_SHAPE: Final = {"num_hidden_layers": 0, "hidden_size": 0}
@@ -85,7 +85,7 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
             return SimulatedModel(_validated_config(keys), f"{keys['name']} has the shape that the log gives")
     if known and _has_shape(find_model(known), job.shape):
         is_exact = known == catalogue_name_of_hub_id(path.rstrip("/"))
-        note = Routine(f"{_last_part(path) or 'the model'} has the shape of {known}")
+        note = Finding.detail("model_shape", f"{_last_part(path) or 'the model'} has the shape of {known}")
         return SimulatedModel(known, "" if is_exact else note)
     if job.shape:
         return _by_shape(job.shape, _last_part(path))

@@ -13,14 +13,15 @@ from libra.config.document import apply_overrides
 from libra.config.reading.tree import Document, assignment
 from libra.core.asynchrony import plain_number
 from libra.core.errors import Option, UserError, option, without_place
+from libra.core.findings import Finding, notes_in, warnings_in
 from libra.cost.gpu_config import is_gpu_path
 from libra.cost.hardware import find_gpu, find_model, gpu_names
 from libra.cost.serving.speculation import KEY
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
 from libra.frameworks.job import Job
 from libra.frameworks.options import GPU, RESPONSE_TOKENS, WORKLOAD
-from libra.frameworks.settings import Routine, holding
 from libra.frameworks.simulated_experiment import CostModel, resized
+from libra.frameworks.unmodelled import Topic, topic_of
 from libra.job.choices import is_chosen
 from libra.job.deriving.hardware import model_warnings
 from libra.job.findings.key_effects import unpriced_warnings
@@ -35,7 +36,7 @@ from libra.job.workload import (
 )
 from libra.planner.history import TrajectorySizes, sizes_of
 from libra.workloads.environment import episode_slots
-from libra.workloads.opening import open_workload, workload_notes, workload_warnings
+from libra.workloads.opening import open_workload, workload_findings
 from libra.workloads.parquet import RunWorkload
 from sim.advice.lengths import Lengths, Means, from_means, from_workload
 from sim.advice.models import SimulatedModel, model_of, named_model, scorer_of
@@ -55,10 +56,8 @@ _ACCEPTANCE: Final = {
     "eagle3": "the EAGLE-3 draft gives at most 2.4 tokens a step, the lowest figure in arXiv 2604.26779",
     "mtp": "the MTP head gives at most 2.4 tokens a step, the lowest figure for EAGLE-3 in arXiv 2604.26779",
 }
-_UNKNOWN_MODEL: Final = "an unknown model"
-_DRAFTS: Final = ("multi-token prediction", "speculative decoding")
-_UNMODELLED_MEMORY: Final = ("a teacher", "a reward model", "images", "LoRA", "quantised weights", *_DRAFTS)
-_RESUMING: Final = {"all steps count (--steps), although the job resumes": r"resume_from_|load_checkpoint_"}
+_UNKNOWN_MODEL: Final = Finding.note(Topic.UNKNOWN_MODEL.name, "an unknown model")
+_RESUMING: Final = {Topic.RESUMING: r"resume_from_|load_checkpoint_"}
 _DEFAULT_STEPS: Final = 100
 _DEFAULT_GPUS: Final = ("H100", "H200", "B200")
 """The GPU types tried if `--gpu` is omitted. The first on which the job fits is assumed."""
@@ -88,7 +87,7 @@ class Prepared:
     job: dict[str, Any]
     lengths: Lengths | None
     assumptions: list[str]
-    not_modelled: list[str]
+    not_modelled: list[Finding]
     warnings: list[str]
     settings: dict[str, str] = field(default_factory=dict)
     executor: LibraStudy | None = None
@@ -154,7 +153,7 @@ def _timer(
         config, opened = replace(config, regroup=False), partial(opened, trained_groups=sys.maxsize)
     source, again = opened(config), opened(config)
     timer = StepTimer(sizes_of(source), on_work, starts_s=start_latencies(again))
-    return timer, [] if is_drawn else [*workload_warnings(source), *workload_notes(source)]
+    return timer, [] if is_drawn else [*workload_findings(source)]
 
 
 def _prepare_framework(
@@ -166,7 +165,7 @@ def _prepare_framework(
     models = (model, scorer_of(job.critic, job, model), scorer_of(job.reward_model, job, model))
     guesses = [each.note for each in models if each and each.is_guess]
     not_modelled = source.settings.matching(framework.NOT_MODELLED)
-    unpriced = [each for each in not_modelled if each.partition(" (")[0] in _UNMODELLED_MEMORY]
+    unpriced = [each for each in not_modelled if topic_of(each).takes_memory]
     job = replace(job, unpriced_memory=(*unpriced, *[_UNKNOWN_MODEL] * bool(guesses)))
     if job.filters:  # Without a log, assume that half of the groups have equal rewards.
         usual = math.ceil(2 * job.batch_size / (job.generated or job.batch_size))
@@ -182,7 +181,7 @@ def _prepare_framework(
         job = replace(job, batch_size=groups * job.n_samples, generated=0)
     cost_model, study = _choose_gpu(source, job, models, inputs, timer)
     if cost_model.served.weight_dtype == "int4":
-        not_modelled = [each for each in not_modelled if not each.startswith("INT4")]
+        not_modelled = [each for each in not_modelled if topic_of(each) is not Topic.INT4_WEIGHTS]
     not_modelled += cost_model.unpriced()
     steps, settings = request.steps or job.total_steps or _DEFAULT_STEPS, source.settings
     assumptions = [
@@ -242,17 +241,18 @@ def _evidence(prepared: Prepared, source: Source, cost_model: CostModel, log: Lo
     job = cost_model.job
     evidence = error_estimates_for(source.framework.NAME, cost_model.gpu, cost_model.model)
     has_waits = (log and log.steps_s) or prepared.timer.sizes.waits_s.any()
-    unpriced = {
-        "dynamic sampling, taken to keep half (--log)": job.filters and not (log and log.rounds),
-        "tools and their time (--workload)": job.turns.most != 1 and not has_waits,
-        "a second rollout for the baseline of remax": job.algorithm == "remax",
-        "transformers' generation": any(each.startswith(("hf ", "transformers")) for each in job.assumptions),
-        "code that an unknown key switches on": any("switches on code" in each for each in source.warnings),
-        "CUDA_LAUNCH_BLOCKING": any("CUDA_LAUNCH_BLOCKING" in each for each in source.warnings),
-        "the model's own shape (--model)": _UNKNOWN_MODEL in job.unpriced_memory,
+    applies = {
+        Topic.DYNAMIC_SAMPLING: job.filters and not (log and log.rounds),
+        Topic.TOOL_TIMES: job.turns.most != 1 and not has_waits,
+        Topic.REMAX: job.algorithm == "remax",
+        Topic.TRANSFORMERS: Topic.TRANSFORMERS.is_in(job.assumptions),
+        Topic.UNKNOWN_CODE: Topic.UNKNOWN_CODE.is_in(source.warnings),
+        Topic.LAUNCH_BLOCKING: Topic.LAUNCH_BLOCKING.is_in(source.warnings),
+        Topic.UNKNOWN_MODEL: Topic.UNKNOWN_MODEL.is_in(job.unpriced_memory),
     }
+    unpriced = [topic.finding() for topic, holds in applies.items() if holds]
     options = source.settings.matching(ENGINE_OPTIONS)
-    evidence = evidence.widened([*prepared.not_modelled, *options, *holding(unpriced)])
+    evidence = evidence.widened([*prepared.not_modelled, *options, *unpriced])
     if named := "; ".join(evidence.doubts):
         prepared.warnings.append(f"the ranges are wider for what is not modelled and may dominate: {named}")
     return evidence
@@ -403,7 +403,7 @@ def _choose_gpu(
     critic, reward_model = (each and find_model(each.config) for each in models[1:])
     profile = source.framework.DIALECT.profile
     topics = source.settings.matching(source.framework.NOT_MODELLED)
-    fused = any(each.startswith("fused kernels") for each in topics)
+    fused = Topic.FUSED_KERNELS.is_in(topics)
     has_run = inputs.log is not None and bool(inputs.log.steps)
     tried: list[tuple[bool, CostModel, FrameworkStudy]] = []
     for name in _gpus(inputs):
@@ -459,11 +459,7 @@ def _prepare_experiment(
         episode=episode_limits(experiment),
     )
     sizes = sizes_of(source)
-    assumptions += (
-        lengths.notes
-        if lengths and lengths.table
-        else [note if ";" in note else Routine(note) for note in workload_notes(source)]
-    )
+    assumptions += lengths.notes if lengths and lengths.table else notes_in(workload_findings(source))
     if is_chosen(started, "max_head_offpolicyness"):
         assumptions.append(f"the staleness bound is the default, {experiment.max_head_offpolicyness}")
     if preset := assumed_preset(resolved):
@@ -484,8 +480,8 @@ def _prepare_experiment(
     }
     warnings = [*model_warnings(experiment), *unpriced_warnings(resolved)]
     warnings += dict.fromkeys([*rollout_notes(resolved), *refusal_warnings(faults(resolved))])
-    warnings += workload_warnings(source)
-    not_modelled = [f"{name} (see `libra search`)" for name in left_out]
+    warnings += warnings_in(workload_findings(source))
+    not_modelled = [Finding.note("left_to_search", f"{name} (see `libra search`)") for name in left_out]
     study = LibraStudy(started)
     timer = StepTimer(sizes, on_work, has_workload=True)
     return Prepared(study, timer, facts, lengths, assumptions, not_modelled, warnings)

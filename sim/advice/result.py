@@ -9,7 +9,7 @@ from textwrap import wrap
 from typing import Any, Final
 
 from libra.core.layouts import AttentionDp, counted_layouts
-from libra.frameworks.settings import Routine
+from libra.core.presenting import without_details
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.results.arguments import folder_of
 from sim.advice.wording import change_text, diagnosis_table, gains_text, legend_of, number, summary_of
@@ -182,9 +182,7 @@ class Advice:
             f"{job['mean_response_tokens']:,.0f} tokens{limit}.{self._algorithm_text()}",
             "Not modelled": "; ".join(self.not_modelled),
             "Unknown keys": ", ".join(self.not_understood),
-            "Assumed": "; ".join(
-                each for each in self.assumptions if details or not isinstance(each, Routine)
-            ),
+            "Assumed": "; ".join(self.assumptions if details else without_details(self.assumptions)),
             "Calibrated": self._calibration_text(),
             "Error bar": f"The ranges are from {job['error_basis']}." if "error_basis" in job else "",
         }

@@ -21,6 +21,7 @@ from libra.core import events as ev
 from libra.core.actions import Step, SubmitTurn
 from libra.core.asynchrony import AGE, AHEAD
 from libra.core.errors import UserError
+from libra.core.findings import with_code
 from libra.job.resolve import resolve
 from libra.job.resolved import Resolved, hash_tree
 from libra.planner.history import TrajectorySizes
@@ -30,7 +31,7 @@ from sim.advice.lengths import expected_batches
 from sim.backend.config import SimConfig
 from sim.backend.driver import SimDriver
 from sim.runner.estimating import expected_steps, representative
-from sim.runner.fitted_sizes import OUTSIDE
+from sim.runner.fitted_sizes import EXTRAPOLATED
 from sim.runner.measuring import Measurement, measure, usual_scale
 from sim.runner.plan_steps import DrawnSource
 from sim.searches.measurements import Trial
@@ -95,7 +96,7 @@ class StepTimes:
     @property
     def warnings(self) -> list[str]:
         """The warnings that the workload is outside the range on which the cost model was calibrated."""
-        return [each for each in self.measurement.warnings if each.startswith(OUTSIDE)]
+        return [*with_code(self.measurement.warnings, EXTRAPOLATED)]
 
     def scaled(self, factor: float) -> "StepTimes":
         """Return these times multiplied by `factor`."""

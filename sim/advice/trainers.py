@@ -21,6 +21,7 @@ from libra.frameworks import job as jobs
 from libra.frameworks.job import Deployment, Job, Trainer
 from libra.frameworks.settings import Settings
 from libra.frameworks.simulated_experiment import CostModel
+from libra.frameworks.unmodelled import Topic
 from sim.advice.readers.source import Source
 from sim.advice.steps import StepTimer
 
@@ -66,7 +67,7 @@ class Trainers:
             layer.mixer.kind in ("attention", "latent") for layer, _ in cost_model.model.kinds
         )
         self._offered = frozenset(self._job.switches)
-        if not self._is_plain or any(each.startswith("images") for each in self._job.unpriced_memory):
+        if not self._is_plain or Topic.IMAGES.is_in(self._job.unpriced_memory):
             self._offered -= {jobs.UNPADDED, *_NEED_PACKING}
         given, gib = self._job.deployment, cost_model.gpu.memory_gib
         free_gib = (SAFE_MEMORY_SHARE - given.engines.memory_share * (not self._job.engines_sleep)) * gib

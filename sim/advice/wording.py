@@ -5,13 +5,14 @@ benchmarks.frameworks.advice_runs` recomputes them by cross-validation, holding 
 """
 
 import math
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from libra.core.findings import Finding, with_code
 from libra.cost.accuracy import ASYNCHRONY_FACTOR
 from libra.cost.hardware import Gpu, Model, catalogue_name
+from libra.frameworks.unmodelled import Effect, Topic, topic_of
 
 if TYPE_CHECKING:
     from sim.advice.result import Advice, Option
@@ -44,27 +45,16 @@ LEAST_MEMORY_GAIN: Final = 1.08
 """The minimum speedup for a change that uses more memory. It is about the median error of a ratio."""
 _UNMODELLED_FACTOR: Final = 2.0
 """The assumed factor by which an unmodelled feature may lengthen or shorten a step."""
-_MINOR: Final = re.compile(
-    r"validation|evaluation|checkpoints|fused kernels|kernel\W|engine options|interleaved|partial FSDP|"
-    r"routing replay|DeepEP|multi-token|LoRA in the critic|the data plane|offloading between stages"
-)
-_ONLY_FASTER: Final = re.compile(r"partial rollouts|skipped|shared prompts|dynamic scheduling|INT4|LoRA")
-_ONLY_SLOWER: Final = re.compile(
-    r"a (teacher|reward model|second rollout)|images|profiling|offloading|deterministic|quant|tools|TRL|transformers"
-)
-"""Matches the start of the name of an unmodelled feature that can only slow a step down.
-
-A feature that matches neither this, `_ONLY_FASTER` nor `_MINOR` widens both ends of the interval.
-"""
 ENGINE_OPTIONS: Final = {
-    "an engine's option": r"(^--sglang-|engine_kwargs\.|vllm_kwargs\.|sglang_cfg\.)(?!.*(log|metric|port=|seed|"
+    Topic.OWN_ENGINE_OPTION: r"(^--sglang-|engine_kwargs\.|vllm_kwargs\.|sglang_cfg\.)(?!.*(log|metric|port=|seed|"
     r"router|timeout|parser|tokenizer|context.length|model_len|swap_space|preprocessor|prefill.size|backend=f))"
 }
 """A pattern for engine options that are not modelled, excluding those known to matter little."""
 _NEMO_MODELS: Final = ("DeepSeek-V3", "Qwen3-235B-A22B", "Qwen3-30B-A3B", "Nemotron-3-Nano-30B-A3B")
 """The MoE models that NeMo RL's cost profile was fitted to. Held-out MoE models are predicted poorly."""
 
-NOT_ADVISED: Final = "but is not advised, since"
+NOT_ADVISED: Final = "not_advised"
+"""The code of the warning that a faster setup exists, but is not advised."""
 _MINOR_PERCENT: Final = 2.0
 """Changes with a smaller effect on step time are not named in the summary or compared with published runs."""
 
@@ -85,20 +75,21 @@ class ErrorEstimates:
     basis: str
     margin: float = 0.0
     measured: tuple[Range, Range] | None = None
-    doubts: tuple[str, ...] = ()
+    doubts: tuple[Finding, ...] = ()
 
-    def widened(self, topics: Sequence[str]) -> "ErrorEstimates":
+    def widened(self, topics: Sequence[Finding]) -> "ErrorEstimates":
         """Return a copy with wider intervals, for a job that uses the unmodelled features named in `topics`.
 
         Minor features are ignored.
         """
-        return replace(self, doubts=(*self.doubts, *(each for each in topics if not _MINOR.match(each))))
+        return replace(self, doubts=(*self.doubts, *(each for each in topics if topic_of(each).effect)))
 
     def step_range(self, step_s: float) -> Range:
         """Return the prediction interval around a simulated step time."""
         low, high = self.measured[0] if self.measured else _error_factors(self.percent)
-        low /= _UNMODELLED_FACTOR if any(not _ONLY_SLOWER.match(each) for each in self.doubts) else 1
-        high *= _UNMODELLED_FACTOR if any(not _ONLY_FASTER.match(each) for each in self.doubts) else 1
+        effects = [topic_of(each).effect for each in self.doubts]
+        low /= _UNMODELLED_FACTOR if any(Effect.FASTER in each for each in effects) else 1
+        high *= _UNMODELLED_FACTOR if any(Effect.SLOWER in each for each in effects) else 1
         return low * step_s, high * step_s
 
     def ratio_range(self, ratio: float, *, adds_asynchrony: bool = False) -> Range:
@@ -141,8 +132,8 @@ def error_estimates_for(framework: str, gpu: Gpu, model: Model) -> ErrorEstimate
     basis = "published runs of verl, slime and NeMo RL"
     evidence = ErrorEstimates(100 * (STEP[1] - 1), basis, measured=(STEP, RATIO))
     if framework == "nemo_rl" and model.num_experts and catalogue_name(model) not in _NEMO_MODELS:
-        return evidence.widened([f"NeMo RL's own costs for {model.name} on {gpu.name}"])
-    return evidence.widened(["TRL's own costs, which no run has checked"] if framework == "trl" else [])
+        return evidence.widened([Topic.NEMO_COSTS.finding(f"for {model.name} on {gpu.name}")])
+    return evidence.widened([Topic.TRL_COSTS.finding()] if framework == "trl" else [])
 
 
 def pairs_of(name: str) -> tuple[int, float, float]:
@@ -174,7 +165,7 @@ def summary_of(advice: "Advice") -> str:
     total = f"{number(best.hours)} hours and {_money(best, best)}"
     if not advice.advised:
         lead = "nothing within its staleness bound is clearly faster"
-        if advice.reweighting or any(NOT_ADVISED in each for each in advice.warnings):
+        if advice.reweighting or with_code(advice.warnings, NOT_ADVISED):
             lead = "a faster one is listed below, with the reason why it is not advised"
         return f"Keep the setup as given, which takes a simulated {total}: {lead}."
     if not (given.step_s and given.fits):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -10,11 +9,13 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from libra.config.reading.tree import DEFAULT
 from libra.core.errors import warn_caller, worded_for_python
 from libra.core.events import RunStarted
+from libra.core.presenting import log, say, warning_lines
 from libra.job.loading.aliases import ALIASES
 from libra.job.loading.steps import is_real_job
 from libra.job.resolve import resolve
 from libra.job.resolved import Resolved, origins_of, to_plain
-from libra.job.sources.arguments import Experiment, Policy, given_document, put_policies, say
+from libra.job.sources.arguments import Experiment, Policy, given_document, put_policies
+from libra.record.findings import stored_notes
 from libra.results.run import RecordedRun
 from libra.usercode.edits import reload_edited
 from sim.backend.cluster import build_backend
@@ -67,7 +68,7 @@ class CheckedJob:
         return [*wrapped(self._conclusion()), "", *settings]
 
     def _conclusion(self) -> list[str]:
-        return [*self.job_summary.splitlines(), *(f"warning: {line}" for line in self.warnings)]
+        return [*self.job_summary.splitlines(), *warning_lines(self.warnings)]
 
     def _without_defaults(self) -> _Rows:
         return [row for row in self._rows if row[2] != DEFAULT.label]
@@ -183,10 +184,7 @@ def warn_if_resumed(name: str, result: RecordedRun) -> None:
 
 
 def _warn(runs: Sequence[RunResult], problems: Iterable[str], of_result: Iterable[str]) -> None:
-    for note in dict.fromkeys(note for each in runs for note in each.record.manifest.get("notes", [])):
-        if note.startswith("workload: "):
-            # A fix follows a semicolon. Unless logging is configured, only such a note goes to stderr.
-            logging.getLogger("libra").log(logging.WARNING if ";" in note else logging.INFO, "note: %s", note)
+    log(note for each in runs for note in stored_notes(each.record.manifest))
     for line in (*_unapplied_splits(runs), *problems):
         warn_caller(line, UserWarning)
     for line in of_result:

@@ -6,10 +6,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.config.inputs import named_files, refuse_to_delete
+from libra.core.findings import Finding
 from libra.core.ids import EndReason
+from libra.core.presenting import say
 from libra.job.policies.snapshots import is_from_main
 from libra.job.resolved import Resolved
-from libra.job.sources.arguments import say
 from libra.migrations.snapshots import has_bytecode
 from libra.record.directory import POLICIES_FILE, move, read_json, record_files
 from libra.record.host import HostClock
@@ -76,5 +77,6 @@ def _archive_if_bytecode(directory: Path, resolved: Resolved) -> bool:
         return False
     archive = next(each for number in count(1) if not (each := directory / "earlier" / str(number)).exists())
     move(record_files(directory), directory, archive)
-    say([f"note: the run in {directory} holds bytecode of Python {python}, so it goes to {archive}"])
+    text = f"the run in {directory} holds bytecode of Python {python}, so it goes to {archive}"
+    say([Finding.note("archived", text)])
     return True

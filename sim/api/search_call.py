@@ -14,11 +14,9 @@ from libra.job.sources.arguments import (
     chosen_backend,
     given_document,
     put_policies,
-    say,
 )
 from libra.usercode.edits import reload_edited
 from sim.api.arguments import BACKENDS
-from sim.api.sweeping import retired_option_notes
 from sim.searches.halving import DEFAULT_CANDIDATES
 from sim.searches.result import SearchResult
 from sim.searches.searching import SearchOptions, prepared_search, run_search
@@ -48,7 +46,6 @@ def search(
     jobs: int | None = None,
     backend: BackendName = "local",
     fresh: bool = False,
-    allow_code_change: bool = False,
     allow_other_data: bool = False,
     choices: bool = True,
 ) -> SearchResult:
@@ -78,7 +75,6 @@ def search(
         jobs: The number of parallel simulations, as in `sweep`.
         backend: Where the simulations run, as in `sweep`.
         fresh: Whether to replace a search that is already in `out`.
-        allow_code_change: Not needed, as in `sweep`.
         allow_other_data: Whether a setup may win by training on shorter samples, or by discarding more
             prompts.
         choices: Whether to also find the best setups with more staleness, fewer GPUs and more sandboxes.
@@ -116,7 +112,6 @@ def search(
     options = SearchOptions(
         folder, candidates, steps, seeds, kept, static, fp8, fresh, allow_other_data, choices
     )
-    say(retired_option_notes(allow_code_change))
     given, space = prepared_search(document, options)
     if chosen.kind == "local":
         local = local_backend(jobs)

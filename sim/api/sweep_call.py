@@ -9,6 +9,7 @@ from typing import Any, Self
 from libra.config.reading.tree import Document
 from libra.core.errors import warn_caller, worded_for_python
 from libra.core.names import explains_keywords
+from libra.core.presenting import say
 from libra.job.policies.snapshots import check_can_travel, is_from_main
 from libra.job.resolved import Resolved
 from libra.job.sources.arguments import (
@@ -20,7 +21,6 @@ from libra.job.sources.arguments import (
     chosen_backend,
     given_document,
     put_sweep,
-    say,
 )
 from libra.record.writer import Level
 from libra.results.arguments import folder_of
@@ -37,7 +37,7 @@ from sim.api.arguments import (
 )
 from sim.api.cost_ranges import add_cost_ranges
 from sim.api.job_check import warn_of_sweep
-from sim.api.sweeping import every_cell_failed, retired_option_notes, run_sweep
+from sim.api.sweeping import every_cell_failed, run_sweep
 from sim.results.progress import is_watched
 from sim.results.run import is_search_result
 from sim.results.sweep import SweepResult
@@ -133,7 +133,6 @@ def sweep(
     out: str | Path | None = None,
     record: Level = "full",
     jobs: int | None = None,
-    allow_code_change: bool = False,
     admissions: Arms | None = None,
     planners: Arms | None = None,
     fresh: bool = False,
@@ -163,7 +162,6 @@ def sweep(
         record: `"full"` keeps all events, and `"summary"` only the metrics.
         jobs: The number of parallel simulations. The default is 100 on Slurm, and one per core on Ray.
             Locally it is one per core, unless the sweep is too short to gain or a policy cannot be pickled.
-        allow_code_change: Not needed. Cells of other code are always simulated again.
         admissions: The admission policies to compare, as the axis `admission`.
         planners: The planners to compare, as the axis `planner`. None stands for no planner.
         fresh: Whether to delete the cells in `out` first.
@@ -198,7 +196,7 @@ def sweep(
     begun = Begun() if fresh or out is None else Begun.read(Path(out), document)
     grid = expand(document, begun)
     resolved = [cell.resolve() for cell in grid.cells]
-    say([*grid.notes, *retired_option_notes(allow_code_change)])
+    say(grid.notes)
     where = _sweep_backend(chosen, jobs, document, grid.cells, resolved)
     with (
         output_folder(out, "sweep") as (directory, temporary),

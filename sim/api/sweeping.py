@@ -52,9 +52,3 @@ def run_sweep(
 def every_cell_failed(failed: Sequence[CellResult]) -> UserError:
     """Return the error to raise when every simulation of a sweep has failed."""
     return UserError(f"every cell failed; the first: {failed[0].error}")
-
-
-def retired_option_notes(allow_code_change: bool) -> list[str]:
-    """Return a note that `allow_code_change` has no effect, if the user set it."""
-    note = "note: allowing a code change is not needed; cells of other code are always simulated again"
-    return [note] if allow_code_change else []

@@ -17,6 +17,7 @@ from libra.core.asynchrony import groups_ahead
 from libra.core.bookkeeping.apply import apply
 from libra.core.bookkeeping.reduce import reduce
 from libra.core.errors import UserError
+from libra.core.findings import with_code
 from libra.core.ids import ActionId, NodeId, ReplicaId
 from libra.core.invariants import InvariantViolation
 from libra.core.state import ClusterState
@@ -336,7 +337,7 @@ def _at(now_s: float) -> str:
 def _idle_mechanisms(runs: Sequence[Run], resolved: Resolved) -> Iterator[str]:
     """Yield a message for each enabled feature that never took effect in these runs of one GPU layout."""
     yield from unused_settings(runs)
-    yield from (line for line in stored_warnings(runs) if NEVER_ACTED in line)
+    yield from with_code(stored_warnings(runs), "never_acted")
     experiment, training = resolved.experiment, resolved.policies["training"].entry.policy
     if experiment.stream_training and not any(run.train_steps["streamed_s"].any() for run in runs):
         yield f"stream_training {NEVER_ACTED}, because no gradients were computed ahead of a step"

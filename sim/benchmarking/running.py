@@ -16,6 +16,7 @@ from urllib.parse import quote
 from libra.config.reading.tree import Document, dotted, leaves
 from libra.config.unchecked import has_key, origin_at, value_at
 from libra.core.errors import UserError, option
+from libra.core.findings import Finding
 from libra.core.names import explains_keywords, nearest_names
 from libra.job.choices import PLANNED
 from libra.job.planned_file import standing_alone
@@ -387,7 +388,8 @@ def _scenarios_of(
     has_setup = origin_at(document, _INSTANCES) != PLANNED
     limit = given.spec.experiment.max_concurrent_rollouts
     if removed:
-        notes.append(f"note: each method has its own {', '.join(removed)}, so the job's are left out")
+        text = f"each method has its own {', '.join(removed)}, so the job's are left out"
+        notes.append(Finding.note("own_settings", text))
     space = Space(document, static=True)
     job = space.given.experiment
     # Tail batching and over-provisioning start more than one batch even at staleness 0.

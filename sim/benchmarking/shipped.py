@@ -1,7 +1,6 @@
 """Stores the benchmark's precomputed reference results, checks that they reproduce here, and formats citations."""
 
 import json
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields, replace
 from math import log
@@ -11,6 +10,8 @@ from typing import Any, Final, cast
 import pandas as pd
 
 from libra import __version__
+from libra.core.findings import Finding
+from libra.core.presenting import say
 from libra.job.resolved import hash_tree
 from libra.record.reader import Run
 from libra.system import atomic
@@ -97,7 +98,7 @@ def reproduced(
             "simulated here. Libra's code or a library differs from the release's, or a policy has changed the "
             "simulator."
         )
-        sys.stderr.write(f"note: {note}\n")
+        say([Finding.note("shipped_results", note)])
         return {}, note
     probes = _probes(stored, methods, simulations.code.code_hash)
     changed = [each.method for each in probes if differences(simulations, [each], known)]
@@ -108,7 +109,7 @@ def reproduced(
     }
     if changed:
         note = f"The shipped results of {', '.join(changed)} no longer repeat with this code, and are simulated here."
-        sys.stderr.write(f"note: {note}\n")
+        say([Finding.note("shipped_results", note)])
         return repeated, note
     checked = "one run of each was repeated" if probes else f"{BASELINE} was run again"
     return repeated, f"The references' results are the shipped ones; {checked} here, and gave the same."

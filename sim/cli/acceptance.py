@@ -13,6 +13,8 @@ from libra.config.document import apply_overrides
 from libra.config.reading.tree import Document
 from libra.config.validate import named_field
 from libra.core.errors import UserError, option
+from libra.core.findings import Finding
+from libra.core.presenting import say
 from libra.cost.serving.speculation import KEY, AcceptanceConfig, SpeculationConfig
 from libra.system.outputs import Output
 from libra.system.tables.names import value_at
@@ -84,8 +86,7 @@ def acceptance(args: argparse.Namespace) -> int:
         notes.append(
             "ngram_gpu needs vLLM 0.32, and no measurement supports its costs; for vLLM 0.26 use --method ngram"
         )
-    for note in notes:
-        print(f"note: {note}", file=sys.stderr)
+    say(Finding.note("acceptance", each) for each in notes)
     return _write(out, {name: getattr(config, name) for name in _OPTIONS}, measured)
 
 

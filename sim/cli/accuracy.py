@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding
+from libra.core.presenting import labelled
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system.outputs import Output
 from libra.system.progress_bar import Bar
@@ -107,7 +109,7 @@ def _table(
         rows.append([predictor, *(_percent(figure) for figure in figures)])
     print(*columns_of_text(rows, left=1, max_cell=40), sep="\n")
     for note in asked.notes:
-        print(f"note: {note}; --prompt-from can take prompts from names")
+        print(labelled(Finding.note("no_prompt_ids", note, "--prompt-from can take prompts from names")))
     return {"trace": name, "notes": list(asked.notes), **table.content()}
 
 
@@ -167,7 +169,8 @@ def _curve(
     print(*columns_of_text(rows, left=0), sep="\n")
     cut = sum(point.num_cut for point in points)
     if cut:
-        print(f"note: {cut} trajectories were cut at the context cap, which the optimum does not know")
+        text = f"{cut} trajectories were cut at the context cap, which the optimum does not know"
+        print(labelled(Finding.note("truncated", text)))
     return {
         "preset": preset,
         "samples": samples,

@@ -9,6 +9,7 @@ from typing import Any, cast, get_args
 
 from libra.config.reading.locating import named_experiments
 from libra.core.errors import UserError
+from libra.core.presenting import note_lines, warning_lines
 from libra.system.command_line import add_sets
 from libra.workloads.check import check_trace
 from libra.workloads.formats.detect import FORMAT_NAMES
@@ -66,12 +67,11 @@ def check(args: argparse.Namespace) -> int:
     )
     verdict = "readable" if summary.warnings else "good"
     print(f"{summary.path}: a {verdict} trace of kind {summary.kind} (format: {summary.format})")
-    print(*summary.overview, *(f"warning: {line}" for line in summary.warnings), sep="\n")
+    print(*summary.overview, *warning_lines(summary.warnings), sep="\n")
     for name, figure in summary.figures.items():
         print(f"  {name:32s} {_format_metric(figure)}")
-    for problem in summary.problems:
-        if problem not in summary.warnings:
-            print(f"  note: {problem}")
+    for line in note_lines(each for each in summary.problems if each not in summary.warnings):
+        print(f"  {line}")
     return 0
 
 
@@ -83,8 +83,7 @@ def _is_experiment(given: Path) -> bool:
 
 def _check_experiment(args: argparse.Namespace) -> int:
     from sim.api.job_check import CheckedJob  # Imported late, because it loads pandas and the simulator.
-    from sim.cli.loading import load_job
-    from sim.cli.notes import notes_for
+    from sim.cli.loading import load_job, notes_for
 
     of_traces = (args.column, args.limit, args.tokenizer, args.time_unit)
     if args.block_tokens != BLOCK_TOKENS or any(each not in (None, []) for each in of_traces):

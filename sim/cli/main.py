@@ -366,11 +366,6 @@ def _add_cell_options(parser: argparse.ArgumentParser, command: str) -> None:
     parser.add_argument(
         "--fresh", action="store_true", help=f"replace an existing {command}; other files stay"
     )
-    parser.add_argument(
-        "--allow-code-change",
-        action="store_true",
-        help="not needed: cells of other code are always simulated again",
-    )
 
 
 def _add_validate(subparsers: Any) -> None:

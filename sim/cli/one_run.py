@@ -8,11 +8,11 @@ import sys
 from functools import partial
 from pathlib import Path
 
+from libra.core.findings import Finding
 from libra.job.resolved import Resolved
 from libra.record.host import HostClock
 from sim.api.one_run import simulate_into
-from sim.cli.loading import load_job
-from sim.cli.notes import notes_for
+from sim.cli.loading import load_job, notes_for
 from sim.results.progress import simulated_time
 from sim.runner.extent import print_estimate
 from sim.runner.provenance import provenance
@@ -26,11 +26,11 @@ def run(args: argparse.Namespace) -> int:
     if args.show_config:
         return show_config(resolved)
     if args.allow_mixed:
-        notes.add([f"note: step times by source: {cost_sources(resolved)}"])
+        notes.add([Finding.note("cost_sources", f"step times by source: {cost_sources(resolved)}")])
     experiment = resolved.experiment
     resolved.check_effects()
     if ignored := experiment.global_resource_planner.ignored:
-        notes.add([f"note: {ignored}"])
+        notes.add([Finding.note("ignored_settings", ignored)])
     directory = args.out or Path("runs") / f"{resolved.experiment.name}-run"
     clock = HostClock()
     with simulated_time() as on_progress:
@@ -42,7 +42,7 @@ def run(args: argparse.Namespace) -> int:
             provenance=provenance(),
             on_progress=on_progress,
             on_estimate=partial(print_estimate, "--estimate", ""),
-            on_note=lambda note: notes.add([f"note: {note}"]),
+            on_note=lambda note: notes.add([note]),
         )
     if experiment.global_resource_planner.enabled and args.record == "full":
         notes.add(_declined_plans(directory))
@@ -69,11 +69,17 @@ def _print_result(directory: Path, args: argparse.Namespace) -> list[str]:
     return [*more, *run_caveats(record)]
 
 
-def _declined_plans(directory: Path) -> list[str]:
+def _declined_plans(directory: Path) -> list[Finding]:
     from libra.record.reader import Run
 
     reasons = Run.open(directory).plans["declined"].dropna().tolist()
-    return [f"note: plans declined: {len(reasons)} (table plans); the last: {reasons[-1]}"] if reasons else []
+    if not reasons:
+        return []
+    return [
+        Finding.note(
+            "declined_plans", f"plans declined: {len(reasons)} (table plans); the last: {reasons[-1]}"
+        )
+    ]
 
 
 def show_config(resolved: Resolved) -> int:

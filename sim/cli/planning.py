@@ -12,6 +12,8 @@ from typing import Any, Final
 from libra.config.document import apply_overrides
 from libra.config.reading.tree import Document
 from libra.core.errors import UserError
+from libra.core.findings import Finding
+from libra.core.presenting import Deferred, say
 from libra.cost.training.memory import feasibility, fit_recompute
 from libra.job.choices import PLANNED
 from libra.job.deriving.asynchrony import staleness_window
@@ -35,8 +37,7 @@ from libra.system.outputs import Output
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.recorded import RecordedSource
 from sim.backend.config import SimConfig
-from sim.cli.loading import gather
-from sim.cli.notes import Notes, notes_for
+from sim.cli.loading import gather, notes_for
 from sim.cli.one_run import show_config
 from sim.cli.simulated_plans import (
     DEFAULT_PLANS,
@@ -116,13 +117,18 @@ def plan(args: argparse.Namespace) -> int:
         given = replace(given, kept_share=kept_share(resolved, _recorded(args.history)))
     problem = with_best_layouts(resolved, given, sizes)
     if experiment.global_resource_planner.ignored:
-        deferred_notes.add([f"note: {experiment.global_resource_planner.ignored}"])
+        deferred_notes.add([Finding.note("ignored_settings", experiment.global_resource_planner.ignored)])
     if args.simulate is None:
         args.simulate = affordable_plans(resolved, sizes, colocates=_may_colocate(resolved))
         if not args.simulate:
-            print(
-                "note: this job is too large to simulate its plans unasked; --simulate K does",
-                file=sys.stderr,
+            say(
+                [
+                    Finding.note(
+                        "unsimulated",
+                        "this job is too large to simulate its plans unasked",
+                        "--simulate K does",
+                    )
+                ]
             )
     decide = _plan_colocated if experiment.colocate else _plan_split
     has_history = args.history is not None
@@ -131,14 +137,13 @@ def plan(args: argparse.Namespace) -> int:
     print(_host_memory(best, problem))
     planned = _with_plan_applied(resolved, problem, best)
     findings = findings_of(planned, source)
-    deferred_notes.add(f"note: workload: {note}" for note in notes)
+    deferred_notes.add(note.about("workload") for note in notes)
     deferred_notes.print()
     methods = [(cost.tp, cost.method) for cost in problem.replicas]
     error = error_of(experiment, problem.replicas)
     print(*findings.lines(planned), sep="\n", file=sys.stderr)
     print(describe_costs(methods, error=error, experiments=[experiment]), file=sys.stderr)
-    for warning in (*findings.warnings, *_warnings(resolved, problem, sizes, best)):
-        print(f"warning: {warning}", file=sys.stderr)
+    say([*findings.warnings, *_warnings(resolved, problem, sizes, best)])
     if job_file:
         job_file.write(planned_experiment(document, best.plan, cluster_settings(problem) | best.further))
         print(f"experiment: {args.write}", file=sys.stderr)
@@ -156,7 +161,7 @@ def _may_colocate(resolved: Resolved) -> bool:
     return resolved.experiment.colocate or is_open
 
 
-def _load(args: argparse.Namespace, held: Notes) -> Resolved:
+def _load(args: argparse.Namespace, held: Deferred) -> Resolved:
     """Load and validate the job to plan for.
 
     If the config leaves the training or rollout GPUs unset, the cluster is first enlarged to `--gpus`,
@@ -295,20 +300,23 @@ def _has_layouts_of(plan: Plan, problem: Problem) -> bool:
     return replace(plan, attention_dp=problem.model.attention_dp) == plan
 
 
-def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best: Option) -> Iterator[str]:
+def _warnings(
+    resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best: Option
+) -> Iterator[Finding]:
     """Yield warnings about assumptions and limits of the best plan that the table does not show."""
     yield from plan_warnings(resolved, best.plan, sizes, cluster_settings(problem) | best.further)
     yield from bucket_cost(resolved, problem, sizes)
     yield from unmodelled_warnings(resolved)
     longest = problem.longest_sequence_tokens
     if count := int((sizes.context_tokens > longest).sum()):
-        fix = "Truncate them with workload.max_new_tokens or workload.max_context_tokens"
+        fix = "truncate them with workload.max_new_tokens or workload.max_context_tokens"
         if isinstance(resolved.experiment.workload, EnvironmentWorkload):
-            fix = "Raise heterogeneous_rollout.max_model_len"
-        yield (
+            fix = "raise heterogeneous_rollout.max_model_len"
+        text = (
             f"{count:,} of {len(sizes):,} trajectories exceed max_model_len ({longest:,}); they are planned whole, "
-            f"but a run drops them. {fix}"
+            "but a run drops them"
         )
+        yield Finding.warning("too_long", text, fix)
     cap, window = problem.max_concurrent_rollouts, staleness_window(resolved.experiment)
     if cap >= window:
         return
@@ -321,10 +329,11 @@ def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best
         solution = solve(lifted, sizes)
         plan, found = solution.plan, solution.prediction
     if found.step_s * _NOTABLE_GAIN < best.prediction.step_s:
-        yield (
-            f"max_concurrent_rollouts={cap} limits this plan; with max_concurrent_rollouts={window}, which "
-            f"batch and staleness allow, {plan} would take {found.step_s:,.1f} s a step"
+        fix = (
+            f"with max_concurrent_rollouts={window}, which batch and staleness allow, {plan} would take "
+            f"{found.step_s:,.1f} s a step"
         )
+        yield Finding.warning("few_in_flight", f"max_concurrent_rollouts={cap} limits this plan", fix)
 
 
 def _outputs(args: argparse.Namespace, document: Document) -> tuple[Output | None, Output | None]:
@@ -343,7 +352,7 @@ def _fits_in_memory(problem: Problem, current: Plan) -> bool:
     longest = problem.longest_sequence_tokens
     found = feasibility(problem.gpu, problem.model, current.train, longest_sequence_tokens=longest)
     if not found.fits:
-        print(f"note: the configured split cannot run: {found.explanation}", file=sys.stderr)
+        say([Finding.note("infeasible_plan", f"the configured split cannot run: {found.explanation}")])
     return found.fits
 
 
@@ -354,7 +363,7 @@ def _sizes(history: Path | None, resolved: Resolved) -> tuple[TrajectorySizes, l
     """
     if history is not None:
         recorded = RecordedSource(last_attempt(history))
-        return sizes_of(recorded), recorded.notes
+        return sizes_of(recorded), recorded.findings
     workload = resolved.experiment.workload
     if isinstance(workload, EnvironmentWorkload) and workload.simulated is None:
         raise UserError(

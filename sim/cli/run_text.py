@@ -1,5 +1,6 @@
 """Prints the result of a single run for the `run` and `report` commands."""
 
+from libra.core.presenting import warning_lines
 from libra.record.reader import Run
 from libra.results.sources import source_rows
 from sim.results.data.conditions import costs_line
@@ -30,4 +31,4 @@ def print_run(record: Run, *, all_metrics: bool, hint: bool) -> None:
 
 def run_caveats(record: Run) -> list[str]:
     """Return a line that says where the run's timings come from, followed by the run's warnings."""
-    return [costs_line([record]), *(f"warning: {line}" for line in run_warnings(record))]
+    return [costs_line([record]), *warning_lines(run_warnings(record))]

@@ -12,6 +12,8 @@ from typing import Any, Final
 
 from libra.config.reading.tree import Document
 from libra.core.errors import UserError
+from libra.core.findings import Finding
+from libra.core.presenting import say
 from libra.job.planning import plan_settings
 from libra.job.resolved import Resolved, to_plain
 from libra.planner.history import TrajectorySizes
@@ -129,7 +131,13 @@ def best_split(problem: Problem, sizes: TrajectorySizes, num_best: int) -> Solut
             return error
         found = best_split(replace(problem, trainer=opened), sizes, num_best)
         if isinstance(found, Solution):
-            print("note: the sizes under trainer leave no split, so splits have other sizes", file=sys.stderr)
+            say(
+                [
+                    Finding.note(
+                        "other_sizes", "the sizes under trainer leave no split, so splits have other sizes"
+                    )
+                ]
+            )
         return found
 
 
@@ -179,7 +187,7 @@ class PlanSimulations:
         if (key := (plan, bool(further.get("colocate")))) not in self._known:
             self._known[key] = found = self._measure(plan, _SPLIT | further)
             if found.error:  # The planner's memory model is coarser than the job's validation.
-                print(f"note: {plan} cannot run: {found.error}", file=sys.stderr)
+                say([Finding.note("infeasible_plan", f"{plan} cannot run: {found.error}")])
         return self._known[key]
 
     def _measure(self, plan: Plan, further: dict[str, Any]) -> Measurement:

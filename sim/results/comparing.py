@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 import pandas as pd
 
 from libra.core.layouts import gpus_of, name_of
+from libra.core.presenting import warning_lines
 from libra.job.sources.env_table import TASKS, VARIABLES
 from libra.record.reader import Run
 from libra.record.summary.metrics import METRICS
@@ -84,7 +85,7 @@ class Comparison(pd.DataFrame):
             sample_line(list(self._runs.values())),
             *self._jobs,
             _MORE,
-            *(f"warning: {line}" for line in self.warnings),
+            *warning_lines(self.warnings),
         ]
 
     def __repr__(self) -> str:

@@ -3,6 +3,9 @@
 from collections.abc import Mapping
 from html import escape
 
+from libra.core.findings import with_code
+from libra.core.presenting import shown_lines, warning_lines
+from libra.record.findings import stored_notes
 from libra.record.frames import Frame
 from libra.record.summary.metrics import METRICS
 from libra.results.run import RecordedRun
@@ -80,7 +83,7 @@ class ShownRun(RecordedRun):
         rows = [[str(row.metric), str(row.value)] for row in self.figures().itertuples(index=False)]
         head = f"{self.name}, seed {self.manifest.get('seed')}: {ending_of(self.record)}"
         lines = columns_of_text([["metric", "value"], *rows], left=1, max_cell=MAX_WIDTH)
-        notes = [*closing_lines(self.record), *(f"warning: {line}" for line in self.warnings)]
+        notes = [*closing_lines(self.record), *warning_lines(self.warnings)]
         return "\n".join(
             [
                 head,
@@ -94,8 +97,7 @@ class ShownRun(RecordedRun):
         """Return lines on a real training job's mean reward, and on whether it was killed or is still running."""
         if self.manifest.get("world") != "executor" or not self.is_full:
             return []
-        notes = self.manifest.get("notes", [])
-        lines = [f"note: {note}" for note in notes if "was killed" in note or "is still going" in note]
+        lines = shown_lines(with_code(stored_notes(self.manifest), "killed", "still_running"))
         rewards = self.trajectories.groupby("train_step")["reward"].mean()
         if means := [f"{mean:.3f} in step {step}" for step, mean in rewards.items()]:
             ends = dict.fromkeys((means[0], means[-1]))
@@ -117,7 +119,7 @@ class ShownRun(RecordedRun):
 
     def _notes(self) -> list[str]:
         more = "more: table(), summary, bottleneck or report()"
-        return [self.costs, more, *(f"warning: {line}" for line in self.warnings)]
+        return [self.costs, more, *warning_lines(self.warnings)]
 
     def _repr_html_(self) -> str:
         rows = [list(row) for row in self.figures().itertuples(index=False)]

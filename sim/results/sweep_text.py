@@ -19,6 +19,7 @@ from typing import Final
 
 import numpy as np
 
+from libra.core.presenting import warning_lines
 from libra.results.run import RecordedRun
 from sim.results.compared_sweep import JudgedSweep
 from sim.results.data.sweep_files import points_in_order
@@ -79,7 +80,7 @@ def details(sweep: ExplainedSweep[RecordedRun]) -> str:
         _regret_and_win_lines(sweep),
         _explanation_lines(sweep),
         wrapped(sweep.description.splitlines()),
-        wrapped(f"warning: {line}" for line in sweep.warnings),
+        wrapped(warning_lines(sweep.warnings)),
     )
 
 
@@ -102,7 +103,7 @@ def _notes(sweep: ExplainedSweep[RecordedRun], basis: str) -> list[str]:
         *difference_lines(sweep),
         more,
         *_verdict_notes(sweep),
-        *(f"warning: {line}" for line in sweep.warnings),
+        *warning_lines(sweep.warnings),
     ]
 
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from libra.core.actions import Step
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.core.ids import EndReason
 from libra.job.resolved import Resolved
 from libra.job.workload import workload_of
@@ -28,8 +29,9 @@ from sim.runner.estimating import (
 )
 from sim.runner.scale_model import scale_model
 
-SCALE_NOTE: Final = "this is a scale model"
-WHOLE_NOTE: Final = "the job is simulated whole"
+SCALE_MODEL: Final = "scale_model"
+SIMULATED_WHOLE: Final = "simulated_whole"
+"""The codes of the notes on how much of a job was simulated."""
 
 
 class Extent:
@@ -123,11 +125,13 @@ class Extent:
             return ""
         return f"no estimate: {self._estimator.problem}; run it without an estimate to simulate every step"
 
-    def notes(self) -> list[str]:
+    def notes(self) -> list[Finding]:
         """Return notes for the run's manifest on what was simulated."""
-        notes = [f"{WHOLE_NOTE}, because {self._why_whole}"] * bool(self._why_whole)
+        whole = Finding.detail(SIMULATED_WHOLE, f"the job is simulated whole, because {self._why_whole}")
+        notes = [whole] * bool(self._why_whole)
         if (share := self._model.share) < 1:
-            notes.append(f"{SCALE_NOTE} with {100 * share:.3g} % of the replicas and of each batch")
+            text = f"this is a scale model with {100 * share:.3g} % of the replicas and of each batch"
+            notes.append(Finding.detail(SCALE_MODEL, text))
         return notes
 
     def metrics(self, reason: EndReason, simulated: dict[str, float]) -> dict[str, float]:

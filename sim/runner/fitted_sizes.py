@@ -14,14 +14,15 @@ import numpy as np
 from libra.config.schema import ExperimentConfig
 from libra.core import events as ev
 from libra.core.actions import Step
+from libra.core.findings import Finding
 from libra.job.resolved import Resolved
 from libra.planner.evaluation import NUM_STEPS
 from libra.planner.history import TrajectorySizes
 from libra.planner.problem import Plan
 from sim.runner.plan_steps import StepSimulator
 
-OUTSIDE: Final = "the costs were fitted to"
-"""The common prefix of the extrapolation warnings."""
+EXTRAPOLATED: Final = "extrapolated"
+"""The code of the warnings that a run lies outside the sizes of its calibration."""
 _MARGIN: Final = 1.25
 """The factor by which a mean may lie outside the calibrated range without a warning."""
 _STEPS_PER_VERSION: Final = 2
@@ -57,7 +58,7 @@ class SizeWatch:
             case _:
                 pass
 
-    def warnings(self) -> list[str]:
+    def warnings(self) -> list[Finding]:
         """Return warnings for token counts, batch sizes and TP sizes that calibration did not cover."""
         cost, speculation = self._experiment.cost, self._experiment.heterogeneous_rollout.engine.speculation
         turns, steps = np.reshape(self._turns, (-1, len(TURN) + 1)), np.reshape(self._steps, (-1, 2))
@@ -66,16 +67,17 @@ class SizeWatch:
             sizes_from(turns, steps, speculation.enabled * speculation.num_speculative_tokens),
         )
         if others := sorted(self._tp_sizes - cost.rollout.step_time_factors.keys()):
-            found.append(
-                f"{OUTSIDE} a run without engines of TP {', '.join(map(str, others))}, which keep their "
-                "uncalibrated times; calibrate on a run that has them"
+            text = (
+                f"the costs were fitted to a run without engines of TP {', '.join(map(str, others))}, which keep "
+                "their uncalibrated times"
             )
+            found.append(Finding.warning(EXTRAPOLATED, text, "calibrate on a run that has them"))
         return found
 
 
 def plan_warnings(
     resolved: Resolved, plan: Plan, sizes: TrajectorySizes, settings: Mapping[str, Any] | None = None
-) -> list[str]:
+) -> list[Finding]:
     """Return warnings if a plan's workload is outside the range on which the costs were calibrated.
 
     An analytic prediction has no turns to measure, so a few steps of the plan are simulated. Nothing runs if
@@ -95,7 +97,7 @@ def plan_warnings(
     return watch.warnings()
 
 
-def outside(seen: Mapping[str, Sequence[float]], sizes: Sizes) -> list[str]:
+def outside(seen: Mapping[str, Sequence[float]], sizes: Sizes) -> list[Finding]:
     """Return one warning listing the workload statistics whose means are out of range, or [].
 
     Args:
@@ -109,9 +111,8 @@ def outside(seen: Mapping[str, Sequence[float]], sizes: Sizes) -> list[str]:
             parts.append(f"{name.replace('_', ' ')} {mean:,.0f} (fitted: {span})")
     if not parts:
         return []
-    return [
-        f"{OUTSIDE} other sizes, so times are extrapolated: {', '.join(parts)}; fit to a run more like this one"
-    ]
+    text = f"the costs were fitted to other sizes, so times are extrapolated: {', '.join(parts)}"
+    return [Finding.warning(EXTRAPOLATED, text, "fit to a run more like this one")]
 
 
 def sizes_from(turns: Any, steps: Any, draft_tokens: int) -> Sizes:

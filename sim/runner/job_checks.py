@@ -10,11 +10,11 @@ from typing import Any
 
 import numpy as np
 
-from libra.config.unchecked import has_key
 from libra.core.errors import UserError
+from libra.core.findings import Finding, notes_in, warnings_in
 from libra.job.choices import is_chosen
 from libra.job.deriving.hardware import model_warnings
-from libra.job.deriving.table import contradictions
+from libra.job.deriving.table import contradictions, missing_time_factor
 from libra.job.findings.key_effects import unpriced_warnings
 from libra.job.findings.statement import job_lines, marks_of
 from libra.job.findings.warnings import layout_warnings, unused_draft
@@ -23,8 +23,9 @@ from libra.job.runnable.rules import faults, refusal_warnings, simulated_only
 from libra.job.workload import workload_of
 from libra.workloads.check import overview
 from libra.workloads.formats.detect import OWN_FORMAT
+from libra.workloads.formats.trace import IGNORED_COLUMNS
 from libra.workloads.mix import MixedSource, about_source, in_source
-from libra.workloads.opening import known_turns, sources_of, trace_of, workload_notes, workload_warnings
+from libra.workloads.opening import known_turns, sources_of, trace_of, workload_findings
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import WorkloadSource
@@ -42,7 +43,7 @@ class Findings:
     """
 
     marks: dict[str, Any]
-    warnings: list[str]
+    warnings: list[Finding]
 
     def lines(self, resolved: Resolved) -> list[str]:
         """Return a summary of the job in one or two lines."""
@@ -60,12 +61,12 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
     """
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
-    warnings: list[str] = []
+    warnings: list[Finding] = []
     parts = {} if source is None else sources_of(source)
     for name, job in resolved.sources().items():
         with in_source(name):
             _check_passes(job, parts.get(name))
-        found = workload_warnings(parts[name]) if name in parts else []
+        found = warnings_in(workload_findings(parts[name])) if name in parts else []
         warnings += (about_source(each, name) for each in found)
     check_prompts_last(resolved)
     broken = faults(resolved)
@@ -81,15 +82,11 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
 
 def _check_passes(resolved: Resolved, source: WorkloadSource | None) -> None:
     """Raise UserError if a trace's job made several passes over each batch and `cost.train.time_factor` is unset."""
-    trace, key = source and trace_of(source), "cost.train.time_factor"
+    trace = source and trace_of(source)
     is_played = resolved.experiment.training and resolved.experiment.workload.kind == "turns"
-    is_open = is_played and not has_key(resolved.document, key)
-    if is_open and isinstance(trace, TurnTableSource) and trace.num_passes > 1:
-        raise UserError(
-            f"is required, because the table's job trained {trace.num_passes} times on each batch",
-            key=key,
-            fix=f"set it to {trace.num_passes} for that job, or to 1 for a single pass",
-        )
+    if is_played and isinstance(trace, TurnTableSource):
+        for error in missing_time_factor(resolved.document, trace.num_passes):
+            raise error
 
 
 def check_prompts_last(resolved: Resolved) -> None:
@@ -113,7 +110,7 @@ def check_prompts_last(resolved: Resolved) -> None:
         )
 
 
-def hosted_notes(resolved: Resolved) -> list[str]:
+def hosted_notes(resolved: Resolved) -> list[Finding]:
     """Return the assumptions made in simulating a recorded verl job, if any."""
     if not isinstance(resolved.experiment.workload, RunWorkload):
         return []
@@ -122,7 +119,7 @@ def hosted_notes(resolved: Resolved) -> list[str]:
     return hosted_caveats.hosted_notes(resolved)
 
 
-def hosted_warnings(resolved: Resolved) -> list[str]:
+def hosted_warnings(resolved: Resolved) -> list[Finding]:
     """Return a warning for each difference between the simulated job and the recorded verl job."""
     if not isinstance(resolved.experiment.workload, RunWorkload):
         return []
@@ -131,52 +128,52 @@ def hosted_warnings(resolved: Resolved) -> list[str]:
     return hosted_caveats.hosted_warnings(resolved)
 
 
-def input_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
+def input_notes(resolved: Resolved, source: WorkloadSource) -> list[Finding]:
     """Return notes on how the workload was parsed, and what a simulated or real run would truncate."""
     if isinstance(source, MixedSource):
         own = zip(resolved.sources().items(), sources_of(source).values(), strict=True)
         return [about_source(note, name) for (name, job), part in own for note in input_notes(job, part)]
     trace = trace_of(source)
-    understood: list[str] = []
+    understood: list[Finding] = []
     if isinstance(trace, TurnTableSource) and trace.format != OWN_FORMAT:
-        understood = overview([trace.turn_data()])
-    notes = workload_notes(source)
+        understood = [Finding.detail("table_overview", line) for line in overview([trace.turn_data()])]
+    notes = notes_in(workload_findings(source))
     if any(getattr(chosen.entry.policy, "prompt_columns", ()) for chosen in resolved.policies.values()):
-        notes = [each.replace("columns ignored:", "columns read only as prompt_columns:") for each in notes]
+        notes = [each for each in notes if each.code != IGNORED_COLUMNS]  # The policy may read them.
     return [*understood, *notes, *hosted_notes(resolved), *_truncation_notes(resolved, source)]
 
 
-def opened_workload(resolved: Resolved) -> tuple[WorkloadSource, list[str]]:
+def opened_workload(resolved: Resolved) -> tuple[WorkloadSource, list[Finding]]:
     """Open the experiment's workload, and return it with its `input_notes`. May raise UserError."""
     source = workload_of(resolved.experiment, resolved.workload_folder)
     return source, input_notes(resolved, source)
 
 
-def _truncation_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
+def _truncation_notes(resolved: Resolved, source: WorkloadSource) -> list[Finding]:
     if (turns := known_turns(source)) is None:
         return []
     output_tokens, latency_s, of = turns
-    notes: list[str] = []
+    notes: list[Finding] = []
     timeout_s, is_own = sim_config(resolved).call_limit_s, resolved.private["sim"].tool_timeout_s is not None
     if count := np.count_nonzero(latency_s > timeout_s):
-        notes.append(
-            f"{count} tool calls{of}, of up to {latency_s.max():g} s, are cut at "
-            f"{'sim' if is_own else 'executor'}.tool_timeout_s={timeout_s:g}; raise it to play them whole"
-        )
+        key = f"{'sim' if is_own else 'executor'}.tool_timeout_s"
+        text = f"{count} tool calls{of}, of up to {latency_s.max():g} s, are cut at {key}={timeout_s:g}"
+        notes.append(Finding.note("cut_calls", text, "raise it to play them whole", key=key))
     if "executor" not in resolved.document.tree or resolved.executor.playback:
         return notes
     real_s = resolved.executor.tool_timeout_s
     if is_own and real_s != timeout_s and (count := np.count_nonzero(latency_s > min(real_s, timeout_s))):
+        text = (
+            f"{count} tool calls{of} end otherwise in a real run, since executor.tool_timeout_s is {real_s:g}"
+        )
         notes.append(
-            f"{count} tool calls{of} end otherwise in a real run, since executor.tool_timeout_s is {real_s:g}; "
-            "remove sim.tool_timeout_s"
+            Finding.note("other_timeout", text, "remove sim.tool_timeout_s", key="sim.tool_timeout_s")
         )
     limit = resolved.executor.sampling.max_new_tokens
     # Lengths that simulate a training job's episodes are already truncated. Other lengths do not belong to a
     # training job yet.
     if (share := float(np.mean(output_tokens > limit))) >= 0.01:
-        notes.append(
-            f"{share:.0%} of the turns are simulated whole, but a real run cuts them at "
-            f"executor.sampling.max_new_tokens={limit}; raise that, or simulate shorter responses"
-        )
+        key = "executor.sampling.max_new_tokens"
+        text = f"{share:.0%} of the turns are simulated whole, but a real run cuts them at {key}={limit}"
+        notes.append(Finding.note("uncut_turns", text, "raise that, or simulate shorter responses", key=key))
     return notes

@@ -13,14 +13,16 @@ from typing import Any, Final
 
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
+from libra.core.findings import Finding, with_code
 from libra.job.choices import EVERY_KIND
 from libra.job.resolved import Resolved
 from libra.policies.prediction.history import CompletedTrajectory
+from libra.record.findings import stored_notes, stored_warnings
 from libra.record.reader import Run
 from libra.record.summary.text import is_estimate
 from libra.workloads.table import WorkloadSource
 from sim.runner.endings import FINISHED
-from sim.runner.extent import SCALE_NOTE
+from sim.runner.extent import SCALE_MODEL
 from sim.runner.simulation import Watcher, simulate
 
 ESTIMATE: Final[dict[str, Any]] = {"sim.estimate": True}
@@ -52,9 +54,9 @@ class Measurement:
         return cls(run.summary, manifest=run.manifest)
 
     @property
-    def warnings(self) -> Sequence[str]:
+    def warnings(self) -> list[Finding]:
         """The run's warnings."""
-        return self.manifest.get("warnings", ())
+        return stored_warnings(self.manifest)
 
     @property
     def is_estimate(self) -> bool:
@@ -64,7 +66,7 @@ class Measurement:
     @property
     def scale_note(self) -> str:
         """The note on what fraction of the replicas was simulated, or "" if all were."""
-        return next((note for note in self.manifest.get("notes", ()) if note.startswith(SCALE_NOTE)), "")
+        return "".join(with_code(stored_notes(self.manifest), SCALE_MODEL))
 
     @property
     def is_scaled(self) -> bool:

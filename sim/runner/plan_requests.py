@@ -20,7 +20,6 @@ Responses are deterministic. `libra.job.planning` writes the requests that `answ
 """
 
 import json
-import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
@@ -34,6 +33,7 @@ from libra.config.reading.tree import Document
 from libra.config.validate import validate
 from libra.core.errors import Location, Part, UserError, changed
 from libra.core.events import LAYOUT
+from libra.core.presenting import log
 from libra.job.planning import SCHEMA_VERSION
 from libra.job.resolve import resolve
 from libra.migrations.config import without_retired
@@ -140,8 +140,7 @@ def answer_to(text: str, source: str, folder: Path) -> str:
     for i, plan in enumerate(plans):
         with _error_location(source, f"plans.{i}"):
             (seconds,) = simulate([plan], sizes, request.num_steps, request.train_scale)
-            for line in plan_warnings(resolved, plan, sizes):  # Goes to stderr unless logging is configured.
-                logging.getLogger("libra").warning("warning: plans.%d: %s", i, line)
+            log(each.about(f"plans.{i}") for each in plan_warnings(resolved, plan, sizes))
         step_s.append(seconds if isfinite(seconds) else None)
     return json.dumps({"schema_version": SCHEMA_VERSION, "step_s": step_s}, allow_nan=False)
 

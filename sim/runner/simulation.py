@@ -20,6 +20,7 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.actions import Step
 from libra.core.errors import PolicyError, UserError
+from libra.core.findings import Finding
 from libra.core.ids import EndReason, ReplicaStatus
 from libra.core.invariants import InvariantViolation
 from libra.core.views import ClusterView
@@ -80,7 +81,7 @@ def simulate(
     overwrite: bool = False,
     keep_stalled: bool = True,
     on_problem: Callable[[str], None] | None = None,
-    on_note: Callable[[str], None] = lambda note: None,
+    on_note: Callable[[Finding], None] = lambda note: None,
     evidence: Sequence[CompletedTrajectory] | None = None,
     watch: Watcher | None = None,
     max_twins: int = 0,
@@ -119,7 +120,7 @@ def simulate(
         backend = build_backend(resolved, workload=workload, evaluate=evaluate)
     experiment, limit_s = resolved.experiment, resolved.private["sim"].max_sim_s
     info = _run_info(resolved, known, findings_of(resolved, backend.workload))
-    notes = [f"workload: {note}" for note in input_notes(resolved, backend.workload)]
+    notes = [note.about("workload") for note in input_notes(resolved, backend.workload)]
     extent = Extent(resolved, backend, num_steps=num_steps, has_own_workload=workload is None, level=level)
     warm = warm_history(resolved) if evidence is None else evidence
     with (
@@ -190,7 +191,11 @@ def _replans(resolved: Resolved) -> bool:
 
 
 def _add_inputs(
-    writer: RunWriter, resolved: Resolved, learnt: RunHistory, level: Level, on_note: Callable[[str], None]
+    writer: RunWriter,
+    resolved: Resolved,
+    learnt: RunHistory,
+    level: Level,
+    on_note: Callable[[Finding], None],
 ) -> None:
     """Store the trajectory history and scheduling policy snapshots that a replay needs besides the tables."""
     if learnt.given:
@@ -238,10 +243,10 @@ def _samples(resolved: Resolved, writer: RunWriter, driver: SimDriver) -> Sample
     return Samples(trajectory_id, batch, num_stops, resolved.experiment.max_head_offpolicyness)
 
 
-def _inactive_policy_warnings(resolved: Resolved, driver: SimDriver) -> list[str]:
+def _inactive_policy_warnings(resolved: Resolved, driver: SimDriver) -> list[Finding]:
     """Return a warning for each scheduling policy that never acted and gives a reason in `idle_because`."""
     return [
-        f"{chosen.entry.kind} never acted, because {reason}"
+        Finding.warning("never_acted", f"{chosen.entry.kind} never acted, because {reason}")
         for chosen, policy in zip(resolved.policies.values(), driver.controller.policies, strict=False)
         if (reason := getattr(policy, "idle_because", ""))
     ]

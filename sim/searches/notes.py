@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from libra.core.findings import Finding, Level
 from libra.cost.serving.sources import rollout_costs
 from libra.job.choices import PLANNED
 from libra.job.deriving.hardware import model_warnings
@@ -19,17 +20,22 @@ def has_no_split(space: Space) -> bool:
     return space.given.document.origin(("train_gpus",)) == PLANNED
 
 
-def search_notes(space: Space) -> list[str]:
+def search_notes(space: Space) -> list[Finding]:
     """Return notes on the assumptions behind the search and its baseline.
 
     Raises:
         UserError: If the workload cannot be simulated.
     """
     given, experiment = space.given, space.given.experiment
-    notes = [f"workload: {note}" for note in check_backends([given])]
-    notes += filter(None, [untried_drafts(given), untried_start_ahead(given)])
-    notes += rollout_notes(given, may_speculate=SPECULATION in space.mechanisms)
-    return [*notes, *_mixed_sources(space), *model_warnings(experiment)]
+    of_workload = check_backends([given])
+    untried = [untried_drafts(given), untried_start_ahead(given)]
+    untried += rollout_notes(given, may_speculate=SPECULATION in space.mechanisms)
+    return [
+        *of_workload,
+        *(Finding.note("untried", each) for each in untried if each),
+        *(Finding.note("mixed_costs", each) for each in _mixed_sources(space)),
+        *(each.at(Level.NOTE) for each in model_warnings(experiment)),
+    ]
 
 
 def _mixed_sources(space: Space) -> list[str]:

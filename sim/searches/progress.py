@@ -30,6 +30,7 @@ class Progress:
         self._num_steps = self._num_done = 0
         self._began_s = self._logged_s = monotonic()
         self.dropouts: list[str] = []
+        self._shown_kinds: set[str] = set()
 
     def begin(self, stage: str, num_steps: int, *, is_logged: bool = True) -> None:
         """Start a new stage and reset the step count.
@@ -81,7 +82,8 @@ class Progress:
 
     def _drop(self, kind: str, trial: Trial, reason: str) -> None:
         line = f"{kind}: {trial.label}: {reason}"
-        if not any(each.startswith(kind) for each in self.dropouts):
+        if kind not in self._shown_kinds:
+            self._shown_kinds.add(kind)
             self.say(f"{line} (the report lists any others)")
         if line not in self.dropouts:
             self.dropouts.append(line)

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from libra.config.schema import ExperimentConfig
+from libra.core.findings import with_code
 from libra.core.ids import EndReason
 from libra.job.choices import is_chosen
 from libra.job.deriving.asynchrony import staleness_window
@@ -26,7 +27,7 @@ from sim.results.judging import (
     NEGLIGIBLE_PERCENT,
     is_negligible,
 )
-from sim.runner.fitted_sizes import OUTSIDE
+from sim.runner.fitted_sizes import EXTRAPOLATED
 from sim.runner.job_checks import findings_of
 from sim.runner.measuring import Measurement
 from sim.searches.choices import Choice
@@ -198,8 +199,8 @@ def _warnings(given: Sequence[Measurement], best: Sequence[Measurement], notes: 
 
     The baseline (`given`) contributes only its warnings about extrapolated costs.
     """
-    of_baseline = [f"as given: {line}" for line in given[0].warnings if line.startswith(OUTSIDE)]
-    of_winner = warnings_of_seeds([each.warnings for each in best])
+    of_baseline = [f"as given: {line}" for line in with_code(given[0].warnings, EXTRAPOLATED)]
+    of_winner: list[str] = [*warnings_of_seeds([each.warnings for each in best])]
     if ended := [each for each in best if each.manifest["exit_reason"] == EndReason.COMPLETED]:
         step = min(each.metrics["num_train_steps"] for each in ended)
         of_winner.append(f"the prompts ran out at step {step:,.0f}; raise num_epochs, or lower total_steps")

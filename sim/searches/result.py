@@ -19,7 +19,7 @@ from sim.results.explaining.summary import wrapped
 from sim.results.report_folder import report_folder
 from sim.results.text import columns_of_text
 from sim.searches.report import ranking_table
-from sim.searches.text import answer_lines, detailed_lines, warning_lines
+from sim.searches.text import answer_lines, detailed_lines, search_warning_lines
 from sim.sweeps.config import CELLS
 
 if TYPE_CHECKING:
@@ -132,7 +132,7 @@ class SearchResult:
             found.get(key, "") for key in ("cause", "across_costs", "across_workloads", "training_data")
         ]
         texts += [f"workload: {found['workload']}" if "workload" in found else "", found.get("costs", "")]
-        return [*warning_lines(found), *winner, *texts, *found.get("dropouts", ())]
+        return [*search_warning_lines(found), *winner, *texts, *found.get("dropouts", ())]
 
     def __fspath__(self) -> str:
         """Return the path of the winner's experiment file, so that the result works as a path."""
@@ -142,7 +142,9 @@ class SearchResult:
         found = self.confirmation
         if not found.keys() >= {"gain", "changes", "choices", "launch"}:
             return "\n".join([*wrapped(self._winner_paragraphs()), *detailed_lines(found, self.directory)])
-        return "\n".join([*wrapped(warning_lines(found)), *answer_lines(self.winner, found, self.directory)])
+        return "\n".join(
+            [*wrapped(search_warning_lines(found)), *answer_lines(self.winner, found, self.directory)]
+        )
 
     def _repr_html_(self) -> str:
         return f"<pre>{escape(str(self))}</pre>"

@@ -12,8 +12,9 @@ from typing import Final
 from libra.config.reading.tree import Document
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError, option
+from libra.core.findings import Finding
+from libra.core.presenting import say
 from libra.job.policies.snapshots import move_to_files
-from libra.job.sources.arguments import say
 from sim.results.progress import progress_bar
 from sim.runner.estimating import expected_steps, reason_for_whole
 from sim.runner.locks import next_writer
@@ -69,7 +70,7 @@ def _checked_space(document: Document, args: SearchOptions) -> Space:
 
 
 def prepared_search(
-    document: Document, args: SearchOptions, on_notes: Callable[[Iterable[str]], None] = say
+    document: Document, args: SearchOptions, on_notes: Callable[[Iterable[Finding]], None] = say
 ) -> tuple[Document, Space]:
     """Fill in the experiment's unspecified settings and build its search space.
 
@@ -102,7 +103,7 @@ def run_search(
     space: Space,
     args: SearchOptions,
     backend: Callable[[Inputs], Backend],
-    on_notes: Callable[[Iterable[str]], None] = say,
+    on_notes: Callable[[Iterable[Finding]], None] = say,
 ) -> SearchResult:
     """Run the search, confirm the winner, and print and write the results. May raise UserError.
 
@@ -128,7 +129,7 @@ def run_search(
     space.first(1)
     backend(Inputs.of([space.given]))
     move_to_files(original.copy(), directory, by_hash=True)
-    on_notes(f"note: {note}" for note in notes)
+    on_notes(notes)
     replaces = args.fresh
 
     def on_trial(trial: Trial, error: str) -> None:
@@ -138,7 +139,9 @@ def run_search(
             replaces = False
         progress.on_trial(trial, error)
 
-    waiting = partial(say, [f"note: waiting for the search that is running in {directory}"])
+    waiting = partial(
+        say, [Finding.note("waiting", f"waiting for the search that is running in {directory}")]
+    )
     with next_writer(directory / RESULT_FILE, waiting), progress_bar("step", total=0) as bar:
         progress = Progress(bar, expected_steps(space.given))
         with opened_trials(

@@ -29,7 +29,7 @@ from sim.searches.report import baseline_name, confirm, described_winner, overvi
 from sim.searches.result import BEST_FILE
 from sim.searches.setups import AS_GIVEN, GivenSetup, Setup, given_setup, is_static
 from sim.searches.space import Space
-from sim.searches.text import closing_lines, reason_lines, warning_lines, winner_lines
+from sim.searches.text import closing_lines, reason_lines, search_warning_lines, winner_lines
 from sim.searches.trials import Trials
 
 _USUAL_EXPLAINING_RUNS: Final = 50
@@ -105,7 +105,7 @@ class Stages:
         }
         write_setup(self.directory / BEST_FILE, space, setup)
         self._write(found, is_interrupted=True, has_verdict=False)
-        self.progress.print_lines(warning_lines(found.content))
+        self.progress.print_lines(search_warning_lines(found.content))
         self.progress.print_lines(winner_lines(str(setup), found.content), file=sys.stdout)
         return found
 

@@ -7,6 +7,7 @@ from shlex import quote
 from typing import Any, Final, TypeAlias
 
 from libra.core.names import listed
+from libra.core.presenting import warning_lines
 from sim.results.explaining.summary import wrapped
 from sim.results.judging import MARGIN_PERCENT
 from sim.results.labels import number
@@ -186,12 +187,12 @@ def _format_interval(row: Row, low: str, high: str) -> str:
     return f"{max(-100, row[low]):+z.0f} to {row[high]:+z.0f} %" if low in row else ""
 
 
-def warning_lines(found: Row) -> list[str]:
+def search_warning_lines(found: Row) -> list[str]:
     """Return the warning lines for a search's result `found`, as stored in `search.json`."""
     lines = [*found.get("warnings", ()), found.get("caveat", "")]
     if "data_difference" in found:
         lines.append(f"the winner trains on other data than the experiment: {found['data_difference']}")
-    return [f"warning: {line}" for line in lines if line]
+    return warning_lines(filter(None, lines))
 
 
 def winner_lines(winner: str, found: Row) -> list[str]:

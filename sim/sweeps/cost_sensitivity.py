@@ -5,7 +5,6 @@ the simulation's inputs, so that an edited sweep repeats only the missing reruns
 """
 
 import json
-import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
@@ -15,6 +14,8 @@ from typing import Any, Final, NamedTuple
 
 from libra.config.document import apply_overrides
 from libra.core.errors import UserError
+from libra.core.findings import Finding
+from libra.core.presenting import say
 from libra.job.findings.margins import UncertainCost, is_timed, moves_of, notable_in_any
 from libra.job.resolved import hash_tree
 from libra.record.directory import read_json
@@ -145,9 +146,8 @@ def _rerun(output: Output, tasks: Sequence[_Task], backend: Backend) -> dict[str
             place = folder / CELLS / task.cell.name
             if errors[task.cell.name] or cells_cut_off([place]):
                 reason = errors[task.cell.name] or "it was cut off at sim.max_sim_s"
-                sys.stderr.write(
-                    f"warning: no range, since a run with {task.cost.name} raised failed: {reason}\n"
-                )
+                text = f"no range, since a run with {task.cost.name} raised failed: {reason}"
+                say([Finding.warning("no_range", text)])
             else:
                 found[task.cell.name] = Moved(task.cost, _times_of(Run.open(place)))
     return found

@@ -20,10 +20,12 @@ from typing import Any, Final
 
 from libra.config.reading.locating import with_origin
 from libra.core.errors import ANOTHER_OUT, UserError
+from libra.core.findings import Finding
+from libra.core.presenting import say
 from libra.job.loading.steps import is_real_job
 from libra.job.planned_file import dumped, standing_alone
 from libra.job.policies.snapshots import move_to_files, spare_copies
-from libra.job.sources.arguments import HEADER, JOBS, cell_file, say
+from libra.job.sources.arguments import HEADER, JOBS, cell_file
 from libra.record.directory import move, remove, report_files
 from libra.record.schema import SCHEMA_VERSION
 from libra.system import atomic
@@ -108,7 +110,7 @@ def update(directory: Path, wanted: Wanted, *, beside_others: bool) -> Path | No
         if change := _planned_change(directory, wanted):
             check_no_array(directory)
             if file.exists() and is_in_use(file):
-                say([f"note: waiting for the sweep that is running in {directory}"])
+                say([Finding.note("waiting", f"waiting for the sweep that is running in {directory}")])
                 wait_until_free(file)
                 change = _planned_change(directory, wanted)
         return _apply(directory, change, wanted.described) if change else None
@@ -192,7 +194,7 @@ def _archive(directory: Path, change: _Change, outdated: Sequence[Path]) -> Path
     notes += [f"{reason}, so {count} of the cells go to {archive}" for reason, count in reasons[:_MAX_NOTES]]
     if num_others := sum(count for _, count in reasons[_MAX_NOTES:]):
         notes.append(f"{num_others} more of the cells go there for such reasons")
-    say(f"note: {note}" for note in notes)
+    say(Finding.note("archived", note) for note in notes)
     return archive
 
 

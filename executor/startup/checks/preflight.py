@@ -37,7 +37,7 @@ from executor.startup.plan import RunPlan, lost_updates
 from executor.startup.planning import swaps_trainer
 from executor.startup.shared_files import needs_copy
 from executor.startup.start_adapter import start_tokens
-from executor.startup.tasks import by_source
+from executor.startup.tasks import by_source, line_about_source
 from executor.storage.run_folder import CHECKPOINTS
 from executor.system.clock import await_all
 from executor.system.launchers.agent import Agent
@@ -65,7 +65,6 @@ from libra.job.runnable.fast_rollouts import rounding_warnings
 from libra.job.runnable.trainer import PROCESSED_LOGPROBS
 from libra.job.runnable.vllm import Device
 from libra.usercode.shadowing import module_command
-from libra.workloads.mix import about_source
 
 if TYPE_CHECKING:
     from executor.engines.http.session import EngineHttp
@@ -184,7 +183,7 @@ def look_at_environment(environment: Environment) -> list[str]:
     Failures raise UserError.
     """
     notes = by_source(parts_of(environment), lambda own: run_environments(_run_environment_preflight(own)))
-    return [about_source(line, name) for name, lines in notes.items() for line in lines]
+    return [line_about_source(line, name) for name, lines in notes.items() for line in lines]
 
 
 async def _run_environment_preflight(environment: Environment) -> list[str]:

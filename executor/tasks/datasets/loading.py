@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
 from executor.tasks.tools.private import DATA, hide
 from libra.core.errors import Key, UserError
+from libra.core.findings import Finding
 from libra.system.tables import streams
 from libra.system.tables.folders import data_files, training_files
 from libra.system.tables.names import folded, items_of
@@ -35,6 +36,9 @@ _INDEX_COLUMNS: Final = ("Unnamed: 0", "__index_level_0__")
 
 _USUAL_COLUMNS: Final = ("prompt", "messages", "question", "problem", "answer", "ground_truth", "solution")
 """Common column names, used to find a CSV header that follows a title line."""
+
+UNUSED_ROWS = "unused_rows"
+"""The code of the note that some of a data set's rows give no task."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,14 +60,15 @@ class Loaded[T]:
     with_repeats: tuple[T, ...] = ()
 
     @property
-    def summary(self) -> str:
+    def summary(self) -> Finding:
         """A one-line summary, such as `train.parquet: 1,200 rows, 1,000 tasks; left out: 200 repeated`."""
         left_out = ", ".join(f"{count:,} {reason}" for reason, count in self.left_out.items())
-        return (
+        text = (
             f"{self.name}: {self.num_rows:,} rows, {len(self.items):,} tasks"
             + (f"; left out: {left_out}" if left_out else "")
             + (f"; the first unusable row is {self.first_bad}" if self.first_bad else "")
         )
+        return Finding.note(UNUSED_ROWS, text) if left_out else Finding.detail("data_summary", text)
 
 
 def load[T](

@@ -15,7 +15,7 @@ from functools import lru_cache
 from itertools import groupby, pairwise
 from typing import Final, Literal, NamedTuple
 
-from libra.core.errors import UserError
+from libra.core.errors import TP, UserError
 from libra.core.ranges import at_least, within
 from libra.cost import layers
 from libra.cost.hardware import BF16_BYTES, Gpu, Model, architecture_of
@@ -513,7 +513,7 @@ def beside_draft(cost: ReplicaCost, model: Model, method: str, *, has_fixed_cach
     tokens = int(cache_bytes // (model.kv_bytes_per_token(tp) + draft.kv_bytes_per_token(tp)))
     if tokens // cost.attention_ranks <= model.state_tokens(tp):
         raise UserError(
-            f"the {method} draft leaves {model.name} no KV cache at tp {tp}; use a larger tp or "
-            "gpu_memory_utilization"
+            f"the {method} draft leaves {model.name} no KV cache at tp {tp}",
+            fix=("use a larger ", TP, " or gpu_memory_utilization"),
         )
     return replace(cost, kv_capacity_tokens=tokens)

@@ -11,6 +11,7 @@ from libra.frameworks import dialect
 from libra.frameworks.files import config_file, is_file, program_file, read_text, roots_of, search
 from libra.frameworks.options import VERSION
 from libra.frameworks.settings import ENTRY, Entry, Release, Settings, read_yaml
+from libra.frameworks.unmodelled import Topic
 
 NAME: str = "verl"
 ACTOR: Final = "actor_rollout_ref.actor."
@@ -28,34 +29,34 @@ FREE_CACHE: Final = f"{ROLLOUT}free_cache_engine"
 MAIN: Final = "verl.trainer.main_ppo"
 MODEL_KEY: str = f"{MODEL}path"
 CLUSTER_KEYS: tuple[str, str] = ("trainer.nnodes", "trainer.n_gpus_per_node")
-NOT_MODELLED: dict[str, str] = {
-    "a reward model on engines of its own": r"reward_model\.enable=",
-    "tools that score in a sandbox": r"sandbox_fusion\.url=",
-    "another shape of the model": r"ref\.model\.override_config\.(num_|\w+_size)",
-    "a teacher": r"^distillation\.enabled=",
-    "LoRA in the critic": r"^critic\.model\.lora[_.]rank=",
-    "validation": r"^trainer\.test_freq=",
-    "checkpoints": r"^trainer\.save_freq=",
-    "speculative decoding": r"mtp\.enable_rollout=|engine_kwargs.*speculative",
-    "multi-token prediction": r"mtp\.enable_train=",
-    "fused kernels": r"use_fused_kernels=|use_liger=",
-    "offloading between passes": r"offload_policy=|enable_activation_offload=",
-    "interleaved pipelines": r"actor\.megatron\.virtual_pipeline",
-    "partial FSDP sharding": r"actor\.fsdp_config\.fsdp_size=",
-    "routing replay": r"router_replay\.mode=",
-    "separate prefill": r"disaggregation\.enabled=",
-    "dynamic scheduling": r"use_dynamic_resource_scheduling=",
-    "engine options": r"rollout\.engine_kwargs\.",
-    "another weight transport": r"checkpoint_engine\.backend=(?!naive|nccl)",
-    "images": r"^data\.image_key=(?!images$)|^data\.train_files=.*geo3k",
-    "NPUs": r"^trainer\.device=npu",
-    "profiling": r"^global_profiler\.steps=|^trainer\.profile_steps=",
-    "over-sampling": r"rollout\.over_sample_rate=",
-    "a fixed response length": r"rollout\.ignore_eos=",
-    "shared prompts": r"use_prefix_grouper=",
-    "other precisions": r"(fsdp_config|megatron|rollout)\.dtype=(?!bfloat16|float16)|qat\.enable=",
-    "skipped rollouts": r"skip_rollout=|skip\.(\w+\.)?enable=",
-    "deterministic kernels": r"full_determinism=",
+NOT_MODELLED: dict[Topic, str] = {
+    Topic.REWARD_ENGINES: r"reward_model\.enable=",
+    Topic.SANDBOX_SCORING: r"sandbox_fusion\.url=",
+    Topic.OTHER_SHAPE: r"ref\.model\.override_config\.(num_|\w+_size)",
+    Topic.TEACHER: r"^distillation\.enabled=",
+    Topic.CRITIC_LORA: r"^critic\.model\.lora[_.]rank=",
+    Topic.VALIDATION: r"^trainer\.test_freq=",
+    Topic.CHECKPOINTS: r"^trainer\.save_freq=",
+    Topic.SPECULATIVE_DECODING: r"mtp\.enable_rollout=|engine_kwargs.*speculative",
+    Topic.MTP: r"mtp\.enable_train=",
+    Topic.FUSED_KERNELS: r"use_fused_kernels=|use_liger=",
+    Topic.PASS_OFFLOADING: r"offload_policy=|enable_activation_offload=",
+    Topic.INTERLEAVED_PIPELINES: r"actor\.megatron\.virtual_pipeline",
+    Topic.PARTIAL_SHARDING: r"actor\.fsdp_config\.fsdp_size=",
+    Topic.ROUTING_REPLAY: r"router_replay\.mode=",
+    Topic.SEPARATE_PREFILL: r"disaggregation\.enabled=",
+    Topic.DYNAMIC_SCHEDULING: r"use_dynamic_resource_scheduling=",
+    Topic.ENGINE_OPTIONS: r"rollout\.engine_kwargs\.",
+    Topic.OTHER_TRANSPORT: r"checkpoint_engine\.backend=(?!naive|nccl)",
+    Topic.IMAGES: r"^data\.image_key=(?!images$)|^data\.train_files=.*geo3k",
+    Topic.NPUS: r"^trainer\.device=npu",
+    Topic.PROFILING: r"^global_profiler\.steps=|^trainer\.profile_steps=",
+    Topic.OVER_SAMPLING: r"rollout\.over_sample_rate=",
+    Topic.FIXED_LENGTH: r"rollout\.ignore_eos=",
+    Topic.SHARED_PROMPTS: r"use_prefix_grouper=",
+    Topic.OTHER_PRECISIONS: r"(fsdp_config|megatron|rollout)\.dtype=(?!bfloat16|float16)|qat\.enable=",
+    Topic.SKIPPED_ROLLOUTS: r"skip_rollout=|skip\.(\w+\.)?enable=",
+    Topic.DETERMINISTIC_KERNELS: r"full_determinism=",
 }
 _MINOR_OPTIONS_PATTERN: Final = (
     r"\.(use_torch_compile|forward_prefetch|reshard_after_forward|wrap_policy|use_orig_params|model_dtype|"
@@ -65,7 +66,7 @@ _MINOR_OPTIONS_PATTERN: Final = (
     r"use_megatron_fsdp|dynamic_context|max_seqlen_per|grad_offload|calculate_(entropy|log_probs|sum_pi)|sum_pi|"
     r"balance_batch|num_layers_per_virtual)"
 )
-NOT_MODELLED["kernel, sharding and loading options"] = _MINOR_OPTIONS_PATTERN
+NOT_MODELLED[Topic.LOADING_OPTIONS] = _MINOR_OPTIONS_PATTERN
 DIALECT: dialect.Dialect = dialect.Dialect(
     title="verl",
     profile="verl",

@@ -5,6 +5,7 @@ import re
 from dataclasses import replace
 from typing import Any, Final
 
+from libra.core.findings import Finding
 from libra.frameworks import job as jobs
 from libra.frameworks.fitted import verl_costs, verl_host
 from libra.frameworks.job import (
@@ -19,7 +20,7 @@ from libra.frameworks.job import (
     is_true,
     learning_settings,
 )
-from libra.frameworks.settings import ENTRY, Changes, Routine, Settings, holding
+from libra.frameworks.settings import ENTRY, Changes, Settings, holding
 from libra.frameworks.verl import keys
 from libra.frameworks.verl.deployment import (
     fixed_settings,
@@ -72,7 +73,7 @@ def read(settings: Settings) -> Job:
         updates = settings.count("async_training.trigger_parameter_sync_step", 4)
         prompts = mini * settings.count("async_training.require_batches", 1) * updates
         steps = settings.count("rollout.total_rollout_steps", 100, 10 * jobs.MAX_STEPS - 1) // prompts
-        notes.append(Routine("a step is the time between two weight syncs"))
+        notes.append(Finding.detail("step_meaning", "a step is the time between two weight syncs"))
     else:
         prompts = settings.count("data.train_batch_size", 1024)
         if not filters and (minor < NEWEST or program == "recipe"):

@@ -14,6 +14,7 @@ from libra.config.unchecked import origin_at
 from libra.config.validate import named_field, nearest_hint, validate
 from libra.core.asynchrony import AGE, AHEAD
 from libra.core.errors import Subject, UserError
+from libra.core.findings import Finding
 from libra.job.choices import is_chosen
 from libra.job.deriving.asynchrony import check_starts_ahead, check_work_ahead
 from libra.job.deriving.episodes import derive_episodes
@@ -105,7 +106,7 @@ def _without_syncs(experiment: ExperimentConfig, spec: Spec) -> ExperimentConfig
     return replace(experiment, **limits)
 
 
-def lifted_limit_notes(given: Spec, experiment: ExperimentConfig) -> list[str]:
+def lifted_limit_notes(given: Spec, experiment: ExperimentConfig) -> list[Finding]:
     """Return a note on each limit that the user set, and that a run without weight sync lifts.
 
     It is no error, because a base config often sets the limits, and a variable turns the sync off.
@@ -117,8 +118,12 @@ def lifted_limit_notes(given: Spec, experiment: ExperimentConfig) -> list[str]:
     if experiment.cost.sync.mode != "none" or (given.runs and lacks_sync_waiver(given)):
         return []
     return [
-        f"note: {key} is {getattr(experiment, key)}, not {value:g} ({origin_at(given.document, key)}), because "
-        "with weight_sync.mode none no step may wait for new weights"
+        Finding.note(
+            "lifted_limit",
+            f"{key} is {getattr(experiment, key)}, not {value:g} ({origin_at(given.document, key)}), because "
+            "with weight_sync.mode none no step may wait for new weights",
+            key=key,
+        )
         for key in ("sync_interval", AGE, AHEAD)
         if not is_chosen(given.document, key)
         and (value := getattr(given.experiment, key)) < getattr(experiment, key)

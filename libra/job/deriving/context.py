@@ -13,6 +13,7 @@ from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
 from libra.config.tasks.questions import DapoMathConfig, SearchR1Config
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.cost.hardware import catalogue_name, find_model
 from libra.cost.model_config import ModelConfig, is_model_path
 from libra.job.choices import CHOSEN, FROM_TABLE
@@ -21,9 +22,9 @@ from libra.job.deriving.hardware import trained_folder
 from libra.job.deriving.table import RecordedSizes
 from libra.job.loading.profiles import VERSIONS
 from libra.job.spec import Spec, default_of
-from libra.job.workload import DEFAULT_CONTEXT, own_preset, preset_context
+from libra.job.workload import DEFAULT_CONTEXT, preset_context
 from libra.workloads.parquet import RunWorkload
-from libra.workloads.preset import load_preset
+from libra.workloads.preset import load_preset, preset_of_task
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from libra.workloads.turn_table import TurnTableWorkload
 
@@ -218,18 +219,7 @@ def _task_contexts(spec: Spec, table: RecordedSizes | None, new_tokens: int) -> 
     return [longest, *(each for each in powers if each > least), *([least] if least < longest else [])]
 
 
-def task_notes(spec: Spec) -> list[str]:
-    """Return the warnings of a context that is too short for the job's task, and a note if it names no data."""
-    notes = list(short_context_warnings(spec))
-    if spec.needs_data and spec.executor.model_path:
-        notes.append(
-            "note: the job names no data; a new real run needs workload.environment.data_path, or "
-            "workload.environment.num_tasks to train on generated tasks"
-        )
-    return notes
-
-
-def short_context_warnings(spec: Spec) -> list[str]:
+def short_context_warnings(spec: Spec) -> list[Finding]:
     """Return a warning if even short turns would fill the context before a built-in task's last turn."""
     turns, context = turns_of(spec), spec.experiment.heterogeneous_rollout.max_model_len or 0
     if not (spec.executor.model_path and turns.is_known and turns.most > 1) or spec.executor.playback:
@@ -238,11 +228,12 @@ def short_context_warnings(spec: Spec) -> list[str]:
     least = turns.least_tokens(min(new_tokens, task_limits(spec.task).max_turn_tokens or new_tokens))
     if context >= least:
         return []
-    return [
-        f"warning: {CONTEXT} is {context:,}, but {turns.most} turns with results of up to about "
-        f"{turns.result_tokens:,} tokens need {least:,} or more, so episodes will end at a full context; "
-        "raise it, or lower the task's max_turns or the size of its results"
-    ]
+    text = (
+        f"{CONTEXT} is {context:,}, but {turns.most} turns with results of up to about "
+        f"{turns.result_tokens:,} tokens need {least:,} or more, so episodes will end at a full context"
+    )
+    fix = "raise it, or lower the task's max_turns or the size of its results"
+    return [Finding.warning("short_context", text, fix, key=CONTEXT)]
 
 
 def _stated_context(spec: Spec) -> int:
@@ -299,17 +290,17 @@ def _names(spec: Spec) -> list[str]:
 def _task_presets(spec: Spec) -> list[str]:
     """Return the synthetic workload presets that can simulate the job's task, best first."""
     kind = spec.environment and spec.environment.environment.get("kind")
-    names = [own] if (own := own_preset(kind)) else []
+    names = [own] if (own := preset_of_task(kind)) else []
     if turns_of(spec).most > 1 and kind != _ONE_TURN_PRESET:
         # The calculator tool of `arithmetic` returns immediately and needs no container.
         names += [_SHORT_AGENT_PRESET] if kind == "arithmetic" else [_AGENT_PRESET, _SHORT_AGENT_PRESET]
     return [*names, _ONE_TURN_PRESET] if spec.executor.model_path else names
 
 
-def derive_preset(spec: Spec) -> list[str]:
+def derive_preset(spec: Spec) -> list[Finding]:
     """Default `workload.simulated` to the first synthetic preset that suits the task and whose prompts fit.
 
-    Returns notes on what the preset assumes. The key stays unset if no preset fits.
+    Returns a note that names the preset. The key stays unset if no preset fits.
     """
     workload, context = spec.environment, spec.experiment.heterogeneous_rollout.max_model_len or 0
     if workload is None or workload.simulated is not None:
@@ -322,16 +313,11 @@ def derive_preset(spec: Spec) -> list[str]:
     preset = PresetWorkload(preset=name, max_context_tokens=preset_context(name, context))
     spec.experiment.workload = replace(workload, simulated=preset)
     spec.credit(SIMULATED, name, CHOSEN)
-    notes = [
-        f"note: plans and simulations assume the lengths of the preset {name}, within the job's limits; "
-        f"for real ones, set {SIMULATED}: {{kind: run, path: FOLDER}}"
-    ]
-    if _has_own_reward(spec) and spec.experiment.cost.train.skip_equal_rewards is None:
-        notes.append(
-            "note: they also assume that your reward is 0 or 1, whose many equal groups most estimators skip; if it "
-            "is seldom equal, set cost.train.skip_equal_rewards: false, or training is simulated too fast"
-        )
-    return notes
+    if _has_own_reward(spec):  # The preset's rewards are 0 or 1, and so are equal far more often than scores.
+        spec.choose({"cost.train.skip_equal_rewards": False}, CHOSEN)
+    text = f"plans and simulations assume the lengths of the preset {name}, within the job's limits"
+    fix = f"for real ones, set {SIMULATED}: {{kind: run, path: FOLDER}}"
+    return [Finding.note("assumed_preset", text, fix, key=SIMULATED)]
 
 
 def _has_own_reward(spec: Spec) -> bool:

@@ -20,6 +20,7 @@ from libra.config.reading.short_keys import short_key_errors
 from libra.config.schema import ExperimentConfig, InstanceConfig
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError, all_of
+from libra.core.findings import Finding
 from libra.cost.hardware import (
     Model,
     catalogue,
@@ -30,6 +31,7 @@ from libra.cost.hardware import (
 )
 from libra.cost.model_config import is_hub_id
 from libra.job.choices import CHOSEN, KEPT_DEFAULT
+from libra.job.deriving.table import missing_for_table, table_of
 from libra.job.spec import InstanceSpec, Spec
 
 _EXAMPLES: Final = {
@@ -48,8 +50,11 @@ _TRAINED: Final = "executor.model_path"
 
 def require_inputs(spec: Spec) -> None:
     """Raise one UserError that lists every missing required key, such as the workload or the model."""
-    if errors := list(_missing(spec)):
-        raise all_of(errors)
+    if not (errors := list(_missing(spec))):
+        return
+    with suppress(UserError):  # An unreadable table is reported once the other inputs are there.
+        errors += missing_for_table(spec, table) if (table := table_of(spec)) else ()
+    raise all_of(errors)
 
 
 def _missing(spec: Spec) -> Iterator[UserError]:
@@ -227,10 +232,10 @@ def model_mismatch(simulated: str | Mapping[str, Any], trained: Model, path: str
     )
 
 
-def model_warnings(experiment: ExperimentConfig) -> list[str]:
+def model_warnings(experiment: ExperimentConfig) -> list[Finding]:
     """Return caveats about the cost model's accuracy for this experiment's model and speculative decoding."""
     model = experiment.model
     found = model.caveats(experiment.heterogeneous_rollout.max_model_len)
     if (speculation := experiment.heterogeneous_rollout.engine.speculation).enabled:
         found.append(speculation.caveat())
-    return found
+    return [Finding.warning("cost_model", each) for each in found]

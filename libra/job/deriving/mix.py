@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from libra.config.executor.block import ExecutorConfig
 from libra.config.reading.short_keys import take_back
+from libra.core.findings import Finding
 from libra.job.choices import CHOSEN, FROM_TABLE
 from libra.job.deriving.asynchrony import derive_limits
 from libra.job.deriving.context import (
@@ -15,11 +16,18 @@ from libra.job.deriving.context import (
     cut_at_model_limit,
     derive_lengths,
     derive_preset,
-    task_notes,
+    short_context_warnings,
 )
 from libra.job.deriving.episodes import derive_episodes
 from libra.job.deriving.prompt_room import make_room_for_prompts
-from libra.job.deriving.table import RecordedSizes, derive_sizes, derive_tokenizer, played_table, table_of
+from libra.job.deriving.table import (
+    RecordedSizes,
+    chosen_sizes_note,
+    derive_sizes,
+    derive_tokenizer,
+    played_table,
+    table_of,
+)
 from libra.job.spec import Spec
 from libra.workloads.mix import SOURCES, MixWorkload, about_source, in_source
 from libra.workloads.turn_table import TurnTableWorkload
@@ -37,7 +45,9 @@ def _as_job(spec: Spec, name: str) -> Generator[Spec]:
     take_back(spec.document, name, own.document)
 
 
-def derive_mix(spec: Spec, mix: MixWorkload, fits: Callable[[int], bool]) -> tuple[list[str], list[str]]:
+def derive_mix(
+    spec: Spec, mix: MixWorkload, fits: Callable[[int], bool]
+) -> tuple[list[Finding], list[Finding]]:
     """Derive the batch size and length limits of a job with several data sources, and each source's lengths.
 
     Args:
@@ -60,14 +70,13 @@ def derive_mix(spec: Spec, mix: MixWorkload, fits: Callable[[int], bool]) -> tup
     sizes |= _choose_largest(spec, ("batch_size",), lambda own, name: derive_sizes(own, tables[name]))
     derive_limits(spec)
     _choose_largest(spec, (CONTEXT, NEW_TOKENS), lambda own, name: derive_lengths(own, tables[name], fits))
-    listed = ", ".join(f"{key}={value}" for key, value in sizes.items())
-    notes, assumed = [f"note: chose {listed}; set any that differ in your job"] * bool(sizes), list[str]()
+    notes, assumed = [chosen_sizes_note(sizes)] if sizes else [], list[Finding]()
     notes += make_room_for_prompts(spec, fits)
     for name in mix.sources:
         with _as_job(spec, name) as own:
             cut_at_model_limit(own)
             assumed += (about_source(each, name) for each in derive_preset(own))
-            notes += (about_source(each, name) for each in task_notes(own))
+            notes += (about_source(each, name) for each in short_context_warnings(own))
     return notes, assumed
 
 

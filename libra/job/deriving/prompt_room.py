@@ -16,6 +16,7 @@ from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
 from libra.config.tasks.questions import DapoMathConfig, DatasetConfig, Gsm8kConfig, SearchR1Config
 from libra.config.tasks.registry import PLACE, TASK_CONFIGS, TaskConfig, merged, task_config
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.job.choices import CHOSEN
 from libra.job.deriving.context import CONTEXT, PROMPT_TOKENS, longest_trainable, turns_of
 from libra.job.deriving.episodes import task_limits
@@ -55,7 +56,7 @@ class _Need(NamedTuple):
     reason: str
 
 
-def make_room_for_prompts(spec: Spec, fits: Callable[[int], bool]) -> list[str]:
+def make_room_for_prompts(spec: Spec, fits: Callable[[int], bool]) -> list[Finding]:
     """Raise a chosen `max_model_len` to what the prompts of all data sources need, and return notes on that.
 
     A context that the job gives, or that a resumed run keeps, stays as it is. So does the limit on a turn.
@@ -71,7 +72,7 @@ def make_room_for_prompts(spec: Spec, fits: Callable[[int], bool]) -> list[str]:
         return []
     if context >= (limit := longest_trainable(spec)):
         return []
-    notes, needs = list[str](), list[_Need]()
+    notes, needs = list[Finding](), list[_Need]()
     for name, own in (
         {name: spec.source(name) for name in spec.mix.sources} if spec.mix else {"": spec}
     ).items():
@@ -98,11 +99,17 @@ def make_room_for_prompts(spec: Spec, fits: Callable[[int], bool]) -> list[str]:
         return notes
     spec.unset(CONTEXT)
     spec.choose({CONTEXT: wanted}, CHOSEN)
-    return [*notes, f"note: chose {CONTEXT}={wanted}, because {need.reason}"]
+    return [
+        *notes,
+        Finding.note("chosen_context", f"chose {CONTEXT}={wanted}, because {need.reason}", key=CONTEXT),
+    ]
 
 
-def _unread_note(error: Exception) -> str:
-    return f"note: {CONTEXT} assumes prompts of up to {PROMPT_TOKENS:,} tokens, since the data is unreadable: {error}"
+def _unread_note(error: Exception) -> Finding:
+    text = (
+        f"{CONTEXT} assumes prompts of up to {PROMPT_TOKENS:,} tokens, since the data is unreadable: {error}"
+    )
+    return Finding.note("unread_prompts", text, key=CONTEXT)
 
 
 def _data_of(spec: Spec) -> Iterator[_Data]:

@@ -6,7 +6,7 @@ plain text also gets the model's tokenizer. Configured sizes that contradict the
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
@@ -17,9 +17,11 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config.reading.tree import Origin
+from libra.config.reading.tree import Document, Origin
 from libra.config.schema import ExperimentConfig
-from libra.core.errors import UserError
+from libra.config.unchecked import has_key
+from libra.core.errors import UserError, all_of
+from libra.core.findings import Finding, with_code
 from libra.core.ids import Supply
 from libra.job.choices import CHOSEN, FROM_TABLE
 from libra.job.deriving.asynchrony import batches_ahead
@@ -32,9 +34,11 @@ from libra.workloads.formats.tokens import ESTIMATED
 from libra.workloads.formats.trace import TOKEN_COLUMNS
 from libra.workloads.opening import trace_of
 from libra.workloads.parquet import RunWorkload
+from libra.workloads.preset import preset_of_task
 from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
 from libra.workloads.shaping.groups import group_sizes
 from libra.workloads.shaping.limits import chunks_of
+from libra.workloads.shaping.tool_times import NO_TOOL_TIMES, missing_tool_times
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import Ints, WorkloadSource
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload, read_options
@@ -58,6 +62,8 @@ class RecordedSizes:
         longest_turn_tokens: The most output tokens of one turn.
         has_groups: Whether groups are recorded. If not, consecutive trajectories form groups.
         overview: Lines that describe the table to the user.
+        no_tool_times: The finding that the table has no tool times, if neither it nor the job gives any.
+        num_passes: The number of train steps that the recorded job took on each batch.
     """
 
     groups: Ints
@@ -67,6 +73,8 @@ class RecordedSizes:
     mean_turns: float
     has_groups: bool = True
     overview: tuple[str, ...] = ()
+    no_tool_times: Finding | None = None
+    num_passes: int = 1
 
     @property
     def usual_group(self) -> int:
@@ -129,11 +137,8 @@ def derive_sizes(spec: Spec, table: RecordedSizes | None) -> None:
     if table is None or config is None:
         _derive_steps_of_preset(spec)
         return
-    if not (table.has_groups or experiment.n_samples or spec.train_gpus == 0):
-        raise spec.error(
-            "n_samples",
-            "is required, because the table has no prompt ids; set it, or add the column prompt_id",
-        )
+    if errors := list(missing_for_table(spec, table)):
+        raise all_of(errors)
     n_samples = experiment.n_samples or table.usual_group
     spec.choose({"n_samples": n_samples}, FROM_TABLE)
     if spec.train_gpus == 0:
@@ -145,6 +150,32 @@ def derive_sizes(spec: Spec, table: RecordedSizes | None) -> None:
     batch_size = experiment.batch_size or groups * n_samples
     total_steps = max(1, min(spec.size("total_steps"), num_groups * n_samples // batch_size))
     spec.choose({"batch_size": batch_size, "total_steps": total_steps}, FROM_TABLE)
+
+
+def missing_for_table(spec: Spec, table: RecordedSizes) -> Iterator[UserError]:
+    """Yield an error for each input that neither the replayed table nor the job gives."""
+    experiment, task = spec.experiment, spec.environment
+    if not (table.has_groups or experiment.n_samples or spec.train_gpus == 0):
+        yield spec.error(
+            "n_samples",
+            "is required, because the table has no prompt ids; add the line `n_samples: N`, or the column prompt_id",
+        )
+    if table.no_tool_times and not (task and preset_of_task(task.environment.get("kind"))):
+        error = missing_tool_times(table.no_tool_times)
+        yield keys_under_simulated(error) if task else error
+    if not task and spec.train_gpus != 0:
+        yield from missing_time_factor(spec.document, table.num_passes)
+
+
+def missing_time_factor(document: Document, num_passes: int) -> Iterator[UserError]:
+    """Yield an error if a table's job made several passes over each batch, and the job does not say what it does."""
+    key = "cost.train.time_factor"
+    if num_passes > 1 and not has_key(document, key):
+        yield UserError(
+            f"is required, because the table's job trained {num_passes} times on each batch",
+            key=key,
+            fix=f"set it to {num_passes} for that job, or to 1 for a single pass",
+        )
 
 
 def _derive_steps_of_preset(spec: Spec) -> None:
@@ -160,20 +191,26 @@ def _derive_steps_of_preset(spec: Spec) -> None:
         spec.choose({"total_steps": max(1, min(spec.size("total_steps"), steps))}, CHOSEN)
 
 
-def table_notes(spec: Spec, table: RecordedSizes | None) -> list[str]:
+def table_notes(spec: Spec, table: RecordedSizes | None) -> list[Finding]:
     """Return notes that describe the replayed rollout table and list the settings derived from it."""
     chosen = {key: value for key, (value, origin) in spec.chosen.items() if origin == FROM_TABLE}
     if table is None or not chosen:
         return []
-    listed = ", ".join(f"{key}={value}" for key, value in chosen.items())
-    notes = [f"note: workload: {line}" for line in table.overview]
-    notes.append(f"note: chose {listed}; set any that differ in your job")
+    notes = [Finding.detail("table_overview", line).about("workload") for line in table.overview]
+    notes.append(chosen_sizes_note(chosen))
     if chosen.get("total_steps", inf) < fewest_steps(ceil(batches_ahead(spec))):
-        notes.append(
-            "note: the table has fewer steps than two cycles of the staleness bound, so results show mostly the "
-            "start of the job; set total_steps to your job's"
+        text = (
+            "the table has fewer steps than two cycles of the staleness bound, so results show mostly the start of "
+            "the job"
         )
+        notes.append(Finding.note("few_steps", text, "set total_steps to your job's", key="total_steps"))
     return notes
+
+
+def chosen_sizes_note(chosen: Mapping[str, Any]) -> Finding:
+    """Return a note that lists the settings taken from the replayed rollouts, which are given by dotted key."""
+    listed = ", ".join(f"{key}={value}" for key, value in chosen.items())
+    return Finding.note("chosen_sizes", f"chose {listed}", "set any that differ in your job")
 
 
 def unrecorded_batch(sizes: RecordedSizes, n_samples: int, num_groups: int, staleness: int) -> int:
@@ -215,6 +252,8 @@ def table_sizes(source: TurnTableSource, config: TurnTableWorkload) -> RecordedS
         longest_turn_tokens=int(turns.output_tokens.max()),
         mean_turns=float(np.diff(turns.first_turn).mean()),
         has_groups=source.has_groups,
+        no_tool_times=next(iter(with_code(source.findings, NO_TOOL_TIMES)), None),
+        num_passes=source.num_passes,
     )
 
 
@@ -245,7 +284,7 @@ def record_sizes(path: Path) -> RecordedSizes | None:
     )
 
 
-def contradictions(experiment: ExperimentConfig, source: WorkloadSource, folder: Path) -> list[str]:
+def contradictions(experiment: ExperimentConfig, source: WorkloadSource, folder: Path) -> list[Finding]:
     """Return warnings if the configured batch or group size differs from that of the replayed data.
 
     Args:
@@ -274,7 +313,10 @@ def contradictions(experiment: ExperimentConfig, source: WorkloadSource, folder:
     # If groups are not regrouped, the run emits its own warning.
     if config.regroup and sizes.has_groups and sizes.usual_group != experiment.n_samples:
         found.append(f"n_samples is {experiment.n_samples}, but the {what}'s groups have {sizes.usual_group}")
-    return [f"{line}, so this is another job than the recorded one" for line in found]
+    return [
+        Finding.warning("other_job", f"{line}, so this is another job than the recorded one")
+        for line in found
+    ]
 
 
 def derive_tokenizer(spec: Spec) -> None:
@@ -297,7 +339,7 @@ def derive_tokenizer(spec: Spec) -> None:
         trace = read_trace(path, "turns", read_options(config, None))
     except UserError:  # The error is reported when the workload is opened.
         return
-    if any(warning.startswith(ESTIMATED) for warning in trace.warnings):
+    if with_code(trace.findings, ESTIMATED):
         config = replace(config, tokenizer=str(found))
         spec.experiment.workload = replace(spec.environment, simulated=config) if spec.environment else config
         spec.document.replace(".".join((*place, "tokenizer")), str(found), _FROM_MODEL_FILES)

@@ -4,12 +4,14 @@
 Task keys are under `workload.environment`, and have the same meaning in every task that has them.
 """
 
+from functools import partial
 from typing import Final
 
 from libra.config.install_paths import manual_page
 from libra.config.reading.tree import dotted, leaves
 from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import R2EGymConfig
+from libra.core.findings import Finding
 from libra.job.choices import is_chosen
 from libra.job.deriving.episodes import ASSUMED_CORES_PER_GPU, PER_NODE, SLOTS, requested_cores
 from libra.job.resolved import Resolved, to_plain
@@ -49,7 +51,7 @@ A simulation warns if a job sets any other value.
 """
 
 
-def unpriced_warnings(job: Resolved) -> list[str]:
+def unpriced_warnings(job: Resolved) -> list[Finding]:
     """Return warnings about settings that affect real speed but that the simulator ignores or guesses.
 
     CPU runs get no warnings, because their cost model is too rough for these settings to matter.
@@ -58,7 +60,9 @@ def unpriced_warnings(job: Resolved) -> list[str]:
         return []
     if job.spec.mix:
         lines = (
-            under_source(line, name) for name, own in job.sources().items() for line in unpriced_warnings(own)
+            each.with_keys(partial(under_source, name=name))
+            for name, own in job.sources().items()
+            for each in unpriced_warnings(own)
         )
         return list(dict.fromkeys(lines))
     task = job.spec.environment.environment if job.spec.environment else {}
@@ -77,10 +81,11 @@ def unpriced_warnings(job: Resolved) -> list[str]:
         return lines
     listed = ", ".join(f"{key}={slow[key]}" for key in UNPRICED if key in slow)
     page = manual_page("reference/costs")
-    return [f"not modelled, although it changes a real run's speed: {listed}; see {page}", *lines]
+    text = f"not modelled, although it changes a real run's speed: {listed}"
+    return [Finding.warning("not_modelled", text, f"see {page}"), *lines]
 
 
-def _unknown_evaluations(job: Resolved) -> list[str]:
+def _unknown_evaluations(job: Resolved) -> list[Finding]:
     evaluation, workload = job.executor.evaluation, job.experiment.workload
     is_modelled = isinstance(workload, EnvironmentWorkload) and workload.evaluation is not None
     if is_modelled or not (evaluation.is_on and evaluation.interval_steps):
@@ -91,7 +96,7 @@ def _unknown_evaluations(job: Resolved) -> list[str]:
     ]
 
 
-def _unknown_slots(job: Resolved) -> list[str]:
+def _unknown_slots(job: Resolved) -> list[Finding]:
     task, slots = job.spec.task, episode_slots(job.experiment.workload)
     follows_cores = isinstance(task, R2EGymConfig) and task.all_nodes and not task.slots_per_node
     if (
@@ -99,13 +104,13 @@ def _unknown_slots(job: Resolved) -> list[str]:
         and follows_cores
         and not requested_cores(job.spec.slurm.options, job.experiment.cluster.gpus_per_node)
     ):
-        return [
+        text = (
             f"each node is assumed to have {ASSUMED_CORES_PER_GPU} cores for each GPU, and so "
-            f"{slots.calls_per_node} slots for tool calls; set {PER_NODE} if yours differ"
-        ]
+            f"{slots.calls_per_node} slots for tool calls"
+        )
+        return [Finding.warning("assumed_cores", text, f"set {PER_NODE} if yours differ", key=PER_NODE)]
     if isinstance(task, AgentConfig) and task.rewards and not slots:
-        return [
-            "not modelled: each of an agent's reward functions runs 8 calls at once; to simulate that for a group's "
-            f"reward, set sim.group_reward_s and {SLOTS}.rewards"
-        ]
+        text = "not modelled: each of an agent's reward functions runs 8 calls at once"
+        fix = f"to simulate that for a group's reward, set sim.group_reward_s and {SLOTS}.rewards"
+        return [Finding.warning("not_modelled", text, fix)]
     return []

@@ -13,6 +13,7 @@ from typing import Final
 
 from libra.config.schema import DEFAULT_KINDS
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.cost.serving.speculation import KEY, SpeculationConfig
 from libra.job.planning import problem_of, workload_sizes
 from libra.job.problem import planning_problem
@@ -32,15 +33,14 @@ _MODELLED_ROUTERS: Final = ("load_balance", "cmlfq", "cmlfq_cost", "oracle")
 _NOTABLE_GAIN: Final = 1.03
 
 
-def unmodelled_warnings(resolved: Resolved) -> list[str]:
+def unmodelled_warnings(resolved: Resolved) -> list[Finding]:
     """Return a warning if the job uses features that the planner's step time model ignores."""
     features = list(_unmodelled_features(resolved))
     if not features:
         return []
-    return [
-        f"the step time model leaves out {', '.join(features)}, so another layout may be faster; "
-        "check it with `python -m sim search`, which simulates each layout"
-    ]
+    text = f"the step time model leaves out {', '.join(features)}, so another layout may be faster"
+    fix = "check it with `python -m sim search`, which simulates each layout"
+    return [Finding.warning("planner_omits", text, fix)]
 
 
 def _unmodelled_features(resolved: Resolved) -> Iterator[str]:
@@ -80,7 +80,7 @@ def _has_finer_costs(resolved: Resolved) -> bool:
     return own != {cost.method for cost in problem.replicas}
 
 
-def bucket_warnings(resolved: Resolved) -> list[str]:
+def bucket_warnings(resolved: Resolved) -> list[Finding]:
     """Warn if the router's buckets (length ranges tied to TP sizes) rule out a notably faster plan.
 
     There is no warning if the planner is disabled or has no trajectory lengths to plan with.
@@ -93,7 +93,7 @@ def bucket_warnings(resolved: Resolved) -> list[str]:
         return []
 
 
-def bucket_cost(resolved: Resolved, problem: Problem, sizes: TrajectorySizes) -> list[str]:
+def bucket_cost(resolved: Resolved, problem: Problem, sizes: TrajectorySizes) -> list[Finding]:
     """Warn if `problem` has a notably faster plan with TP sizes that the router does not allow."""
     if not _has_fixed_buckets(resolved):
         return []
@@ -108,10 +108,11 @@ def bucket_cost(resolved: Resolved, problem: Problem, sizes: TrajectorySizes) ->
         return []
     router = resolved.policies["routing"].config
     fix = "set cmlfq_buckets_follow_plan: true" if isinstance(router, CmlfqConfig) else "change them"
-    return [
+    text = (
         f"the router's buckets rule out {best.plan}, which is predicted to have {ratio - 1:.0%} more "
-        f"throughput than the best plan that they allow; {fix}"
-    ]
+        "throughput than the best plan that they allow"
+    )
+    return [Finding.warning("fixed_buckets", text, fix)]
 
 
 def _has_fixed_buckets(resolved: Resolved) -> bool:
@@ -122,27 +123,28 @@ def _has_fixed_buckets(resolved: Resolved) -> bool:
     return planning_problem(experiment, router).constraints != planning_problem(experiment, None).constraints
 
 
-def rollout_warnings(resolved: Resolved) -> list[str]:
+def rollout_warnings(resolved: Resolved) -> list[Finding]:
     """Return the warnings about the experiment's speculative decoding and FP8 settings."""
     speculation = resolved.experiment.heterogeneous_rollout.engine.speculation
     drafts = draft_warnings(resolved) if speculation.enabled else unused_draft(speculation)
     return [*drafts, *fp8_warnings(resolved)]
 
 
-def fp8_warnings(resolved: Resolved) -> list[str]:
+def fp8_warnings(resolved: Resolved) -> list[Finding]:
     """Return a warning if the executor would reject the experiment's FP8 rollout settings."""
     keys = fp8_keys(resolved.experiment)
     problem = fp8_problem(resolved) if keys else ""
     return refusal_warnings([UserError(f"fp8, but {problem}", key=keys[0])]) if problem else []
 
 
-def unused_draft(speculation: SpeculationConfig) -> list[str]:
+def unused_draft(speculation: SpeculationConfig) -> list[Finding]:
     """Return a warning if a trained draft model is configured but speculative decoding is disabled."""
     is_unused = speculation.is_trained and not speculation.enabled
-    return [f"{KEY}: {speculation.method} is named, but nothing drafts until enabled is true"] * is_unused
+    text = f"{KEY}: {speculation.method} is named, but nothing drafts until enabled is true"
+    return [Finding.warning("unused_draft", text, key=KEY)] * is_unused
 
 
-def draft_warnings(resolved: Resolved) -> list[str]:
+def draft_warnings(resolved: Resolved) -> list[Finding]:
     """Return a warning if the executor would reject the draft model once speculative decoding is on.
 
     A missing model folder is accepted, since the job may run on another machine.
@@ -166,7 +168,7 @@ def fp8_problem(resolved: Resolved) -> str:
     return why_no_fp8(resolved.experiment, resolved.executor, vllm_on_paper(resolved), "quantization")
 
 
-def layout_warnings(resolved: Resolved) -> list[str]:
+def layout_warnings(resolved: Resolved) -> list[Finding]:
     """Warn if the initial layout leaves GPUs idle or gives the C-MLFQ router only one TP size.
 
     With a single TP size, that router only balances load, and cannot route by length.
@@ -174,7 +176,7 @@ def layout_warnings(resolved: Resolved) -> list[str]:
     return [*_idle_gpus(resolved), *_equal_replicas(resolved)]
 
 
-def _idle_gpus(resolved: Resolved) -> list[str]:
+def _idle_gpus(resolved: Resolved) -> list[Finding]:
     experiment = resolved.experiment
     cluster = experiment.cluster
     rollout_gpus = sum(experiment.heterogeneous_rollout.tp_list())
@@ -184,22 +186,21 @@ def _idle_gpus(resolved: Resolved) -> list[str]:
         return []
     until = " until a plan gives them a role" if _applies_plans(resolved) else ""
     trainer = f" and the trainer {train_gpus}" if train_gpus else ""
-    return [
-        f"{idle_gpus} of {cluster.num_gpus} GPUs are idle{until}, since the replicas have {rollout_gpus}{trainer}; "
-        "give them to heterogeneous_rollout.instances or train_gpus, or make the cluster smaller"
-    ]
+    text = f"{idle_gpus} of {cluster.num_gpus} GPUs are idle{until}, since the replicas have {rollout_gpus}{trainer}"
+    fix = "give them to heterogeneous_rollout.instances or train_gpus, or make the cluster smaller"
+    return [Finding.warning("idle_gpus", text, fix, key="cluster")]
 
 
-def _equal_replicas(resolved: Resolved) -> list[str]:
+def _equal_replicas(resolved: Resolved) -> list[Finding]:
     experiment = resolved.experiment
     sizes = set(experiment.heterogeneous_rollout.tp_list())
     may_change = _applies_plans(resolved)
     if resolved.policies["routing"].entry.kind != "cmlfq" or len(sizes) > 1 or may_change:
         return []
-    return [
-        f"every replica has TP {min(sizes)}, so cmlfq only balances their load; it routes by length where "
-        "heterogeneous_rollout.instances has several TP sizes"
-    ]
+    key = "heterogeneous_rollout.instances"
+    text = f"every replica has TP {min(sizes)}, so cmlfq only balances their load"
+    fix = f"it routes by length where {key} has several TP sizes"
+    return [Finding.warning("one_tp_size", text, fix, key=key)]
 
 
 def _applies_plans(resolved: Resolved) -> bool:

@@ -12,6 +12,7 @@ from libra.config.reading.short_keys import source_places, workload_keys
 from libra.config.reading.tree import Document
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.job.policies.sections import kind_key, own_kinds, section_key
 from libra.policies.registry import PolicyEntry, Role, find_policy, saved_entry
 from libra.record.directory import POLICIES_FILE
@@ -187,7 +188,7 @@ def _environment(document: Document, key: str) -> Snapshot | None:
     return None if is_as_imported(kind, snapshot.digests[0]) else snapshot
 
 
-def store(entries: Iterable[PolicyEntry], folder: Path) -> list[str]:
+def store(entries: Iterable[PolicyEntry], folder: Path) -> list[Finding]:
     """Pickle the scheduling policies defined in `__main__` into a run's folder, and return a note per failure.
 
     A later replay could not import such policies. The pickle's bytes vary between processes, so the run's
@@ -201,10 +202,8 @@ def store(entries: Iterable[PolicyEntry], folder: Path) -> list[str]:
     policies = CapturedPolicies(own)
     if not policies.snapshot.can_travel:
         problem = policies.snapshot.problem
-        return [
-            f"{kind} cannot be pickled ({problem}), so the run replays only where that class is defined"
-            for _, kind in own
-        ]
+        text = f"cannot be pickled ({problem}), so the run replays only where that class is defined"
+        return [Finding.note("unstored_policy", f"{kind} {text}") for _, kind in own]
     pickled = pickle.dumps([policies.pickled(key) for key in policies])
     for name, content in policies.snapshot.files(POLICIES_FILE, pickled).items():
         atomic.write_file(folder / name, content)

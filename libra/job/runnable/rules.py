@@ -16,6 +16,7 @@ from libra.config.launchers import abilities_of
 from libra.config.tasks.coding import R2EGymConfig, folders_of
 from libra.config.unchecked import origin_at
 from libra.core.errors import Key, Location, UserError, changed
+from libra.core.findings import Finding
 from libra.cost.hardware import Model, find_model
 from libra.cost.training.layout import TrainLayout
 from libra.job.deriving.executor_block import lacks_sync_waiver
@@ -193,14 +194,14 @@ def faults(resolved: Resolved) -> list[UserError]:
     return _collect_errors(_vllm_rules(resolved))
 
 
-def refusal_warnings(errors: list[UserError]) -> list[str]:
+def refusal_warnings(errors: list[UserError]) -> list[Finding]:
     """Format each error as a warning that the executor would reject the job.
 
     The warnings are saved with the run. They omit file locations, so that identical jobs save identical text.
     """
+    placeless = (changed(each, lambda part: "" if isinstance(part, Location) else part) for each in errors)
     return [
-        f"{_REJECTION_PREFIX}: {changed(each, lambda part: '' if isinstance(part, Location) else part)}"
-        for each in errors
+        Finding.warning("not_runnable", f"{_REJECTION_PREFIX}: {each}", key=each.key) for each in placeless
     ]
 
 

@@ -31,6 +31,8 @@ from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.config.validate import nearest_hint
 from libra.core.errors import Option, UserError
+from libra.core.findings import Finding
+from libra.core.presenting import say
 from libra.job.cells import points_of
 from libra.job.policies.sections import (
     SECTIONS,
@@ -64,7 +66,6 @@ _ROLES: Final[dict[str, Role]] = {axis: role for role, (axis, _) in _AXES.items(
 _DEFAULT: Final = "default"
 _TABLE_KEYS: Final = ("workload", "simulated", "path", "trajectories_path")
 _EXTRA_TOP_LEVEL_KEYS: Final = frozenset({"sim", "sweep", "executor", "slurm", "model", "data", "reward"})
-_STRATEGY: Final = "heterogeneous_rollout.scheduling.load_balance_strategy"
 _ENABLED: Final = "global_resource_planner.enabled"
 
 BackendName: TypeAlias = str | Mapping[str, Any]
@@ -87,11 +88,6 @@ JOBS: Final = "jobs"
 """The subfolder of a sweep's directory that contains one config file per simulation."""
 HEADER: Final = "# Written by `python -m sim sweep`"
 _SWEEP_FILE: Final = "sweep.json"
-
-
-def say(notes: Iterable[str]) -> None:
-    """Write a job's notes to stderr."""
-    sys.stderr.writelines(f"{line}\n" for line in notes)
 
 
 def given_document(experiment: Experiment, overrides: Mapping[str, Any] | None, seed: int | None) -> Document:
@@ -169,10 +165,8 @@ def put_policies(document: Document, roles: Mapping[Role, Policy | None], config
         own, argument = config if role == "routing" or len(given) == 1 else None, f"{_AXES[role][0]}="
         assigned, before = _assigned_settings(document, role), document.copy()
         apply_overrides(document, _overrides(role, policy, own, argument), tree.argument(argument))
-        inherited = inherit_settings(document, before)
+        inherit_settings(document, before)
         settings = document.section(SECTIONS[role]).tree
-        if role == "routing" and _STRATEGY in inherited:
-            say([f"note: {argument} keeps the experiment's {_STRATEGY}={settings['load_balance_strategy']}"])
         for name, value in assigned.items():
             if settings.get(name) != value:
                 raise UserError(
@@ -387,7 +381,7 @@ def _overrides(role: Role, policy: Policy | None, config: Any, argument: str) ->
     if role == "routing" and (method := method_settings(policy)) is not None:
         if config:
             raise UserError(f"config=: {policy} is a method of several settings; change them with set=")
-        say([f"note: {policy} is a method, which sets {', '.join(method)}"])
+        say([Finding.note("method", f"{policy} is a method, which sets {', '.join(method)}")])
         return method
     section = {} if policy is None else _section(role, policy, config, argument)
     _check_role(role, section.get(kind_key(role)), argument)

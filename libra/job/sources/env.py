@@ -25,6 +25,7 @@ from libra.config.schema import ClusterConfig
 from libra.config.unchecked import has_key, origin_at, router_defaults, value_at
 from libra.config.validate import validate
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.cost.hardware import catalogue_name, catalogue_name_of_hub_id, find_model
 from libra.cost.model_config import is_hub_id
 from libra.job.choices import fill
@@ -132,7 +133,7 @@ def apply_settings(
     sets: Sequence[str],
     program: Program,
     variables: Mapping[str, str] | None = None,
-) -> list[str]:
+) -> list[Finding]:
     """Apply environment variables, then `--set` assignments, and return notes and warnings for stderr.
 
     Args:
@@ -167,7 +168,8 @@ def apply_settings(
         shrink(document, scale)
     unused = [row.name for row in given if row.name not in used]
     summaries = (("set by the environment", used), ("exported, but overridden or not read here", unused))
-    return [*(f"note: {what}: {', '.join(names)}" for what, names in summaries if names), *warnings]
+    notes = [Finding.note("variables", f"{what}: {', '.join(names)}") for what, names in summaries if names]
+    return [*notes, *warnings]
 
 
 def is_looked_at(name: str) -> bool:
@@ -198,7 +200,7 @@ def _readers(document: Document, sets: Sequence[str], program: Program, texts: M
     return _Readers(program, workload, frozenset(router_defaults(final)), is_real_job(final))
 
 
-def _check_unsupported_variable(name: str, readers: _Readers) -> Iterator[str]:
+def _check_unsupported_variable(name: str, readers: _Readers) -> Iterator[Finding]:
     """Yield a warning or raise UserError for an unknown or unsupported environment variable.
 
     A variable that only another workload would read is ignored.
@@ -214,7 +216,7 @@ def _check_unsupported_variable(name: str, readers: _Readers) -> Iterator[str]:
         return
     if is_error:
         raise UserError(line)
-    yield f"warning: {line}"
+    yield Finding.warning("unknown_variable", line)
 
 
 def _value(row: Variable, text: str) -> Any:

@@ -15,7 +15,9 @@ from pathlib import Path
 from typing import Final
 
 from libra.core.errors import UserError
-from libra.system.slurm.commands import ask, clusters_asked, note, on_cluster, store_cluster
+from libra.core.findings import Finding
+from libra.core.presenting import say
+from libra.system.slurm.commands import ask, clusters_asked, on_cluster, store_cluster
 from libra.system.slurm.config import (
     GPU_OPTIONS,
     MEMORY_OPTIONS,
@@ -98,7 +100,8 @@ def submit(script: Path) -> str:
         UserError: If sbatch fails, or if the job can never start, in which case it is cancelled.
     """
     if ignored := overriding_variables(script.read_text(encoding="utf-8")):
-        note(f"note: the job's own options apply, not {', '.join(ignored)}; slurm.options can change them")
+        text = f"the job's own options apply, not {', '.join(ignored)}"
+        say([Finding.note("own_options", text, "slurm.options can change them")])
     answer = ask(["sbatch", "--parsable", str(script)], without=ignored)
     job_id, _, cluster = answer.splitlines()[-1].partition(";")
     store_cluster(script.parent, job_id, cluster)

@@ -7,6 +7,7 @@ import numpy as np
 import numpy.typing as npt
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.system.tables.table import Table
 from libra.workloads.formats.trace import REWARD_COLUMNS, TOKEN_COLUMNS
 
@@ -28,7 +29,7 @@ class Faults:
         self.count += count
         self._first = self._first or error
 
-    def excused(self, total: int, what: str) -> list[str]:
+    def excused(self, total: int, code: str, what: str) -> list[Finding]:
         """Return a warning that summarizes the parse errors, if any.
 
         Args:
@@ -42,16 +43,16 @@ class Faults:
             return []
         if self.count > _MAX_ERROR_FRACTION * total:
             raise self._first
-        return [f"{self.count:,} of {total:,} {what}; the first is {self._first}"]
+        return [Finding.warning(code, f"{self.count:,} of {total:,} {what}; the first is {self._first}")]
 
 
-def without_bad_rows(table: Table) -> tuple[Table, list[str], list[str]]:
-    """Drop trajectories with non-numeric token counts, and return the table, notes and warnings.
+def without_bad_rows(table: Table) -> tuple[Table, list[Finding]]:
+    """Drop trajectories with non-numeric token counts, and return the table and warnings.
 
     Raises:
         UserError: If too many token counts or rewards are malformed.
     """
-    table, notes = _clean_rewards(table)
+    table, of_rewards = _clean_rewards(table)
     errors: list[UserError] = []
     is_malformed = np.zeros(table.num_rows, dtype=np.bool_)
     for name in TOKEN_COLUMNS:
@@ -61,14 +62,16 @@ def without_bad_rows(table: Table) -> tuple[Table, list[str], list[str]]:
             is_malformed |= _is_non_numeric(table, name)
             errors.append(error)
     if not is_malformed.any():  # Any remaining errors are raised when the turns are read.
-        return table, notes, []
+        return table, of_rewards
     owners = (
         table.codes("trajectory_id")[1] if table.has("trajectory_id", "turn") else np.arange(table.num_rows)
     )
     faults = Faults()
     faults.add(errors[0], len(np.unique(owners[is_malformed])))
-    warnings = faults.excused(int(owners.max()) + 1, "rollouts have an invalid length, and are left out")
-    return table.take(np.flatnonzero(~np.isin(owners, owners[is_malformed]))), notes, warnings
+    warnings = faults.excused(
+        int(owners.max()) + 1, "bad_lengths", "rollouts have an invalid length, and are left out"
+    )
+    return table.take(np.flatnonzero(~np.isin(owners, owners[is_malformed]))), [*of_rewards, *warnings]
 
 
 def _is_non_numeric(table: Table, name: str) -> npt.NDArray[np.bool_]:
@@ -76,8 +79,8 @@ def _is_non_numeric(table: Table, name: str) -> npt.NDArray[np.bool_]:
     return np.array([_NUMERAL.fullmatch(text) is None for text in texts])[codes]
 
 
-def _clean_rewards(table: Table) -> tuple[Table, list[str]]:
-    """Blank out non-numeric reward cells, and return the table and notes.
+def _clean_rewards(table: Table) -> tuple[Table, list[Finding]]:
+    """Blank out non-numeric reward cells, and return the table and warnings.
 
     Words such as `null` or `n/a` are always accepted. Other text raises `UserError` if it fills over 5 % of rows. An
     ambiguous number, such as `1,250`, is not blanked.
@@ -96,10 +99,10 @@ def _clean_rewards(table: Table) -> tuple[Table, list[str]]:
         raise error
     faults = Faults()
     faults.add(error, int(is_malformed.sum()))
-    notes = faults.excused(table.num_rows, "rewards are not numbers, and count as missing")
+    warnings = faults.excused(table.num_rows, "bad_rewards", "rewards are not numbers, and count as missing")
     return table.with_columns(
         **{name: np.where(is_malformed, "", np.array(texts, dtype=object)[codes])}
-    ), notes
+    ), warnings
 
 
 def _reward_error(table: Table, name: str) -> UserError | None:

@@ -11,6 +11,7 @@ from typing import Final
 import numpy as np
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.system.tables.names import find_name, folded, listed
 from libra.system.tables.reader import TableFile
 from libra.system.tables.table import Ints, Table
@@ -91,6 +92,19 @@ def synonyms_in(file: TableFile, mapping: Mapping[str, str]) -> dict[str, str]:
     return chosen
 
 
+def require_one_prompt_id(file: TableFile, table: Table, mapping: Mapping[str, str]) -> None:
+    """Raise `UserError` if several of a table's columns may be the prompt id, and they group its rows differently."""
+    names = [name for name in TASK_COLUMNS if table.has(name)]
+    if len(names) < 2 or table.has("prompt_id"):
+        return
+    first, *others = (table.codes(name)[1] for name in names)
+    if not all(_is_same_within(first, ids) and _is_same_within(ids, first) for ids in others):
+        labels = [table.labels.get(name, name) for name in names]
+        what = f"column {' or '.join(labels)} may be {_MEANINGS['prompt_id']}"
+        finest = max(names, key=lambda name: len(table.codes(name)[0]))
+        raise _ambiguity_error(file, what, {**mapping, "prompt_id": labels[names.index(finest)]})
+
+
 def require_meaning(file: TableFile, table: Table, mapping: Mapping[str, str]) -> None:
     """Raise `UserError` if a token count column is missing, or the prompt id may be under an unknown name."""
     has_prompts = table.first_of(*TASK_COLUMNS) is not None
@@ -154,7 +168,7 @@ def _ambiguity_error(file: TableFile, what: str, mapping: Mapping[str, str]) -> 
     )
 
 
-def as_turns(file: TableFile, table: Table, mapping: Mapping[str, str]) -> tuple[Table, list[str]]:
+def as_turns(file: TableFile, table: Table, mapping: Mapping[str, str]) -> tuple[Table, list[Finding]]:
     """Convert a table with one row per rollout to single-turn trajectories, and return the table and notes.
 
     Raises:
@@ -172,10 +186,14 @@ def as_turns(file: TableFile, table: Table, mapping: Mapping[str, str]) -> tuple
             _reject_if_turns(file, table, ids, mapping)
     if not table.first_of("payload_tokens", "payload_chars"):
         added["payload_tokens"] = np.zeros_like(rows)
-    notes: list[str] = []
+    notes: list[Finding] = []
     if (own_ids := _ids_by_step(table)) is not None:
         added["prompt_id"] = own_ids
-        notes.append("a prompt's id has another length in another step, so ids do not link steps")
+        notes.append(
+            Finding.detail(
+                "ids_by_step", "a prompt's id has another length in another step, so ids do not link steps"
+            )
+        )
     table = table.with_columns(**added)
     if not table.first_of("tool_name", "tool_class", "tool"):
         table = table.with_columns(tool_name=[""] * table.num_rows)

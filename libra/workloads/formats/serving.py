@@ -8,11 +8,12 @@ from typing import Any, Final
 import numpy as np
 
 from libra.core.errors import Key, UserError
+from libra.core.findings import Finding, counted
 from libra.system.tables.names import find_name, items_of, value_at
 from libra.system.tables.reader import RowFilter, TableFile
 from libra.system.tables.table import Cells, Table
 from libra.workloads.arrivals import read_arrivals
-from libra.workloads.formats.trace import BLOCK_TOKENS, TOKEN_COLUMNS, ReadOptions, TimeUnit, Trace, counted
+from libra.workloads.formats.trace import BLOCK_TOKENS, TOKEN_COLUMNS, ReadOptions, TimeUnit, Trace
 from libra.workloads.table import Ints, Prefix
 
 
@@ -72,22 +73,29 @@ VLLM_BENCH: Final = ServingFormat(
 
 def playable(table: Table, form: ServingFormat, options: ReadOptions) -> Trace:
     """Build a trace from a table of requests, sorted by arrival and without empty or failed requests."""
-    notes: list[str] = []
+    notes: list[Finding] = []
     column = table.first_of("t", "arrival_s")
     arrival_s = np.zeros(table.num_rows)
     if column is None:
-        notes.append("no arrival times: all requests arrive at 0 s")
+        notes.append(Finding.note("no_arrivals", "no arrival times: all requests arrive at 0 s"))
     else:
         arrival_s, notes = read_arrivals(table, column, options.time_unit, form.time_unit or "s")
     empty = table.ints("prompt_tokens") == 0
     failed = (table.ints("output_tokens") == 0) & ~empty & form.marks_failures
-    notes += counted(int(empty.sum()), "requests with an empty prompt are left out")
-    notes += counted(int(failed.sum()), "failed requests (no output) are left out")
+    notes += counted(
+        int(empty.sum()), Finding.detail("empty_requests", "requests with an empty prompt are left out")
+    )
+    notes += counted(
+        int(failed.sum()), Finding.detail("failed_requests", "failed requests (no output) are left out")
+    )
     rows = np.flatnonzero(~empty & ~failed)
     if not len(rows):
         raise UserError(f"{table.path}: all {table.num_rows} requests are empty or failed; use another trace")
     early = int((np.diff(arrival_s[rows]) < 0).sum())
-    notes += counted(early, "requests arrive before the one above them: sorted by arrival")
+    notes += counted(
+        early,
+        Finding.detail("sorted_arrivals", "requests arrive before the one above them: sorted by arrival"),
+    )
     table = table.with_columns(t=arrival_s)
     if early or len(rows) < table.num_rows:
         if "request_id" not in table.columns:
@@ -119,17 +127,18 @@ def read_vllm_bench(file: TableFile, options: ReadOptions) -> Trace:
         if len(items_of(lists.get(ours))) != len(lists["prompt_tokens"]):
             raise UserError(f"{file.path}: {paths[ours]} is not a list with one item a request; correct it")
     count = len(lists["prompt_tokens"][: options.limit])
-    notes: list[str] = []
+    notes: list[Finding] = []
     rate = result.get("request_rate")
     if "t" not in lists and isinstance(rate, int | float) and 0 < rate < np.inf:
         lists["t"] = np.arange(count) / rate
         options = replace(options, time_unit=options.time_unit or "s")
-        notes.append(f"no start_times: requests arrive evenly at the recorded rate of {rate:g} a second")
+        text = f"no start_times: requests arrive evenly at the recorded rate of {rate:g} a second"
+        notes.append(Finding.note("no_arrivals", text))
     columns = {ours: values[:count] for ours, values in lists.items()}
     trace = playable(
         Table(file.path, columns, range(1, count + 1), "request", labels=paths), VLLM_BENCH, options
     )
-    return replace(trace, notes=(*notes, *trace.notes))
+    return replace(trace, findings=(*notes, *trace.findings))
 
 
 class _Conversations:
@@ -189,13 +198,17 @@ def as_conversations(trace: Trace) -> Trace:
     arrival_s = table.floats("t", required=True)
     wait_s, tool = np.zeros(table.num_rows), np.full(table.num_rows, "", dtype=object)
     wait_s[earlier], tool[earlier] = arrival_s[later] - arrival_s[earlier], "user_reply"
+    waits = "waits for the user are the time between two requests, which includes the recorded response"
     notes = counted(
-        len(later),
-        "waits for the user are the time between two requests, which includes the recorded response; "
-        "kind: requests keeps the recorded times instead",
+        len(later), Finding.note("user_waits", waits, "kind: requests keeps the recorded times instead")
     )
     orphans = sum(parents[row] not in ("", "-1") for row in firsts)
-    notes += counted(orphans, "requests whose parent is missing or already continued start a new trajectory")
+    notes += counted(
+        orphans,
+        Finding.detail(
+            "orphans", "requests whose parent is missing or already continued start a new trajectory"
+        ),
+    )
     turns = table.with_columns(
         trajectory_id=[requests[firsts[each]] for each in owner.tolist()],
         turn=turn,
@@ -204,7 +217,7 @@ def as_conversations(trace: Trace) -> Trace:
         tool_latency_s=wait_s,
         tool_ok=np.ones(table.num_rows),
     )
-    trace = replace(trace, kind="turns", table=turns, notes=(*trace.notes, *notes))
+    trace = replace(trace, kind="turns", table=turns, findings=(*trace.findings, *notes))
     if "hash_ids" not in table.columns:
         return trace
     prompt = table.ints("prompt_tokens")

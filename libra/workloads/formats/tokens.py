@@ -17,11 +17,12 @@ from typing import Any, Final
 import numpy as np
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.system.hub_retries import retried
 
 CHARS_PER_TOKEN: Final = 4
-ESTIMATED: Final = "lengths are estimated from"
-"""The prefix of the warning that token counts were estimated without a tokenizer."""
+ESTIMATED: Final = "estimated_lengths"
+"""The code of the warning that token counts were estimated without a tokenizer."""
 
 _CONTINUATION, _LETTER, _CAPITAL, _DIGIT, _SPACE, _NEWLINE, _PUNCTUATION, _ACCENTED, _WIDE = range(9)
 """The byte classes. `_ACCENTED` starts a two-byte UTF-8 character, and `_WIDE` a longer one, as in Chinese."""
@@ -59,17 +60,19 @@ class TokenCounter:
         self._tokenizer = None if source is None else load_tokenizer(source)
         self._by_kind = by_kind
         self._last = ("", 0.0)
-        exact = "set workload.tokenizer to count them"
         if source is not None:
-            self.note = (
-                f"tokens are counted with {'/'.join(Path(source).parts[-2:])}, without a chat template"
-            )
-        elif by_kind:
-            self.note = (
-                f"{ESTIMATED} the text's words, digits and marks, and may be off by about 15 %; {exact}"
+            name = "/".join(Path(source).parts[-2:])
+            self.finding = Finding.detail(
+                "tokenizer", f"tokens are counted with {name}, without a chat template"
             )
         else:
-            self.note = f"{ESTIMATED} characters / {CHARS_PER_TOKEN}, and may be off by a third; {exact}"
+            how = f"characters / {CHARS_PER_TOKEN}, and may be off by a third"
+            if by_kind:
+                how = "the text's words, digits and marks, and may be off by about 15 %"
+            key = "workload.tokenizer"
+            self.finding = Finding.warning(
+                ESTIMATED, f"lengths are estimated from {how}", f"set {key} to count them", key=key
+            )
 
     @property
     def is_exact(self) -> bool:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from libra.core.findings import Finding
 from libra.core.streams import stream
 from libra.workloads.shaping.groups import SampledSource
 from libra.workloads.shaping.limits import EpisodeLimits, Limits, chunks_of, truncated
@@ -43,7 +44,7 @@ class LimitedSource:
         self,
         trace: WorkloadSource,
         limits: Limits,
-        notes: list[str],
+        findings: list[Finding],
         episode: EpisodeLimits | None = None,
         epochs: Epochs | None = None,
     ) -> None:
@@ -51,8 +52,7 @@ class LimitedSource:
         self.trace = trace
         self.limits = limits
         self.episode = episode
-        self.notes = notes
-        self.warnings: list[str] = []
+        self.findings = findings
         self.epoch_size: int | None = None
         self._chunks = self._play(epochs or Epochs())
 

@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding, counted
 from libra.core.streams import stream
 from libra.system.tables.table import Table
 from libra.workloads.shaping.limits import chunks_of
@@ -30,7 +31,7 @@ _TRIES_PER_SAMPLE: Final = 16
 _EQUAL_WITHIN: Final = 1e-8
 
 
-def step_ranks(table: Table, rows: Ints, first_turn: Ints, notes: list[str]) -> Ints | None:
+def step_ranks(table: Table, rows: Ints, first_turn: Ints, notes: list[Finding]) -> Ints | None:
     """Return each trajectory's train step, renumbered from 0, or None if the table has no train steps.
 
     A `step` column that changes within a trajectory counts agent steps, so it is ignored.
@@ -54,7 +55,7 @@ def step_ranks(table: Table, rows: Ints, first_turn: Ints, notes: list[str]) -> 
     return own
 
 
-def _non_numeric_step_notes(table: Table, labels: list[str], codes: Ints) -> list[str]:
+def _non_numeric_step_notes(table: Table, labels: list[str], codes: Ints) -> list[Finding]:
     """Return a note on the first non-numeric step, if other steps are numeric.
 
     Args:
@@ -66,9 +67,9 @@ def _non_numeric_step_notes(table: Table, labels: list[str], codes: Ints) -> lis
     row = int(np.argmin(is_number[codes]))
     problem = (
         f"{labels[codes[row]]!r} is not a number like the other steps, so it counts as a step of its own, "
-        "which may split a group; give that row's step"
+        "which may split a group"
     )
-    return [str(table.error(row, "step", problem))]
+    return [Finding.note("stray_step", str(table.error(row, "step", problem)), "give that row's step")]
 
 
 def recorded_groups(group_ids: Ints) -> list[list[int]]:
@@ -141,11 +142,13 @@ class RegroupedSource:
         sizes: The original group sizes.
     """
 
-    def __init__(self, trace: WorkloadSource, sizes: Ints, n_samples: int, notes: list[str]) -> None:
+    def __init__(self, trace: WorkloadSource, sizes: Ints, n_samples: int, findings: list[Finding]) -> None:
         self.supply, self.trace = trace.supply, trace
-        self.notes = [
-            *notes,
-            f"groups of {size_range(sizes)} become groups of n_samples={n_samples}",
+        self.findings = [
+            *findings,
+            Finding.detail(
+                "regrouped", f"groups of {size_range(sizes)} become groups of n_samples={n_samples}"
+            ),
             *filling_notes(int((-sizes % n_samples).sum()), int(sizes.sum()), n_samples),
         ]
         self._chunks = _regrouped(trace, n_samples)
@@ -219,11 +222,11 @@ class SampledSource:
         self,
         trace: WorkloadSource,
         rng: np.random.Generator,
-        notes: list[str],
+        findings: list[Finding],
         steps: Mapping[int, int] | None = None,
         trained_groups: int | None = None,
     ) -> None:
-        self.supply, self.trace, self.notes = trace.supply, trace, notes
+        self.supply, self.trace, self.findings = trace.supply, trace, findings
         self._groups: list[list[int]] = []
         self._next = 0
         if chunks := list(chunks_of(trace)):
@@ -372,12 +375,10 @@ def with_first_prompts(chunk: Chunk, first_tokens: Ints, shared_tokens: Ints) ->
     return with_forks_of(chunk, replace(chunk, prompt_tokens=prompts, prefix_tokens=prefixes))
 
 
-def filling_notes(num_drawn: int, num_recorded: int, size: int) -> list[str]:
+def filling_notes(num_drawn: int, num_recorded: int, size: int) -> list[Finding]:
     """Return a note on how many trajectories were reused to fill short groups, if any were."""
-    note = (
-        f"{num_drawn} trajectories are drawn from the {num_recorded} recorded ones to fill groups of {size}"
-    )
-    return [note] if num_drawn else []
+    text = f"trajectories are drawn from the {num_recorded} recorded ones to fill groups of {size}"
+    return counted(num_drawn, Finding.note("filled_groups", text, key="n_samples"))
 
 
 def chosen_order(order: str, seed: int, num_groups: int, trained_groups: int | None) -> str:
@@ -413,7 +414,7 @@ def _sampled_turns(steps: Ints, count: int, rng: np.random.Generator) -> Ints:
     return position[ranks]
 
 
-def share_notes(steps: Ints, trained_groups: int | None, order: str) -> list[str]:
+def share_notes(steps: Ints, trained_groups: int | None, order: str) -> list[Finding]:
     """Return a note if the run replays only some of the recorded train steps.
 
     Args:
@@ -424,7 +425,7 @@ def share_notes(steps: Ints, trained_groups: int | None, order: str) -> list[str
     share = f"the run plays {trained_groups / len(steps):.0%} of the recorded rollouts"
     of_all = f"{count:,} of {len(np.unique(steps)):,} steps"
     how = {"file": f", the first {of_all}", "shuffle": ", shuffled"}
-    return [share + how.get(order, f": {of_all}, drawn from the whole job")]
+    return [Finding.detail("played_share", share + how.get(order, f": {of_all}, drawn from the whole job"))]
 
 
 def are_equal(rewards: Sequence[float]) -> bool:

@@ -12,6 +12,7 @@ from typing import Final, Protocol
 import numpy as np
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding, counted
 from libra.workloads.shaping.sequences import with_forks_of
 from libra.workloads.table import Chunk, Floats, Ints, Prefix, TurnData, WorkloadSource, agent_columns
 
@@ -177,7 +178,7 @@ def truncated_prefix(prefix: Prefix, num_tokens: int) -> Prefix:
     return tuple(parts)
 
 
-def truncation_notes(trace: list[Chunk] | list[TurnData], limits: Limits) -> list[str]:
+def truncation_notes(trace: list[Chunk] | list[TurnData], limits: Limits) -> list[Finding]:
     """Return notes on how many trajectories and tokens the workload's token limits truncate."""
     num_cut = num_prompts = num_tokens = 0
     for turns in trace:
@@ -187,38 +188,39 @@ def truncation_notes(trace: list[Chunk] | list[TurnData], limits: Limits) -> lis
         num_tokens += int(lost.sum())
         num_prompts += int(np.count_nonzero(turns.prompt_tokens - prompt))
     named = " or ".join(f"workload.{name}={value}" for name, value in token_limits(limits).items())
-    notes = [f"{num_cut} trajectories are truncated by {named}, and lose {num_tokens} output tokens"] * bool(
-        num_cut
-    )
-    if num_prompts:
-        notes.append(
-            f"{num_prompts} first prompts fill workload.max_context_tokens: cut to leave one output token"
-        )
-    return notes
+    cut = f"trajectories are truncated by {named}, and lose {num_tokens} output tokens"
+    filling = "first prompts fill workload.max_context_tokens: cut to leave one output token"
+    return [
+        *counted(num_cut, Finding.detail("truncated", cut)),
+        *counted(num_prompts, Finding.detail("cut_prompts", filling)),
+    ]
 
 
 _NOTABLE_LOSS: Final = 0.1
-"""The fraction of lost output tokens above which the note names a fix, and so is shown without `--details`."""
+"""The fraction of lost output tokens above which the loss is more than a detail."""
 
 
 @dataclass(frozen=True)
 class EpisodeLoss:
-    """The part of a trace that a training job's episode limits truncate. Its string form is a note to the user."""
+    """The part of a trace that a training job's episode limits truncate."""
 
     episode: EpisodeLimits
     num_cut: int
     num_trajectories: int
     token_fraction: float
 
-    def __str__(self) -> str:
+    def finding(self, scope: str = "") -> Finding:
+        """Return the loss as a finding, whose text starts with `scope`."""
         named = ", ".join(
             f"{name}={value}" for name, value in asdict(self.episode).items() if value is not None
         )
-        fix = "; raise those limits if that is not intended" if self.token_fraction > _NOTABLE_LOSS else ""
-        return (
-            f"the real job's limits ({named}) end {self.num_cut:,} of {self.num_trajectories:,} trajectories "
-            f"early, and cut {self.token_fraction:.1%} of the output tokens{fix}"
+        text = (
+            f"{scope}the real job's limits ({named}) end {self.num_cut:,} of {self.num_trajectories:,} "
+            f"trajectories early, and cut {self.token_fraction:.1%} of the output tokens"
         )
+        if self.token_fraction > _NOTABLE_LOSS:
+            return Finding.note("episode_limits", text, "raise those limits if that is not intended")
+        return Finding.detail("episode_limits", text)
 
 
 def episode_loss(

@@ -12,6 +12,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from libra.core.findings import Finding, counted
 from libra.system.tables.names import listed
 from libra.workloads.formats.trace import AS_WRITTEN, Trace
 from libra.workloads.shaping.groups import size_range
@@ -223,13 +224,14 @@ def without_surplus(trace: Trace, rollouts: Rollouts, rows: Ints, first_turn: In
     is_surplus, reasons, num_passes = surplus(rollouts)
     if not reasons:
         return None
+    removed = [Finding.warning("surplus_rollouts", each, AS_WRITTEN, key="workload.tidy") for each in reasons]
     kept_rows = np.sort(rows[np.repeat(~is_surplus, np.diff(first_turn))])
     return replace(
         trace,
         table=trace.table.take(kept_rows),
         groups=None if trace.groups is None else trace.groups[~is_surplus],
         num_passes=num_passes,
-        warnings=(*trace.warnings, *(f"{reason}; {AS_WRITTEN}" for reason in reasons)),
+        findings=(*trace.findings, *removed),
     )
 
 
@@ -241,17 +243,18 @@ def filled_step_sizes(steps: Ints, groups: Ints) -> Ints:
     return totals[totals > 0]
 
 
-def odd_steps(sizes: Ints) -> list[str]:
+def odd_steps(sizes: Ints) -> list[Finding]:
     """Return a note if any train step's rollout count differs from the most common count."""
     usual = usual_size(sizes)
     odd = sizes[sizes != usual]
     if not len(odd):
         return []
     span = size_range(odd)
-    return [
+    text = (
         f"{len(odd):,} of the {len(sizes):,} recorded steps have {span} rollouts, and the usual one {usual:,}, so "
         "batches of one size are formed from them in their order"
-    ]
+    )
+    return [Finding.detail("uneven_steps", text)]
 
 
 def numbered(keys: Sequence[object]) -> Ints:
@@ -260,7 +263,7 @@ def numbered(keys: Sequence[object]) -> Ints:
     return np.array([index.setdefault(key, len(index)) for key in keys], dtype=np.int64)
 
 
-def prompts_by_source(prompt_id: Ints, sources: Sequence[str], notes: list[str]) -> Ints:
+def prompts_by_source(prompt_id: Ints, sources: Sequence[str], notes: list[Finding]) -> Ints:
     """Return new prompt ids that are unique across data sources.
 
     Args:
@@ -268,12 +271,13 @@ def prompts_by_source(prompt_id: Ints, sources: Sequence[str], notes: list[str])
     """
     own = numbered(list(zip(prompt_id.tolist(), sources, strict=True)))
     first_rows = np.unique(own, return_index=True)[1]
-    if num_shared := int(np.count_nonzero(np.bincount(prompt_id[first_rows]) > 1)):
-        notes.append(f"{num_shared} prompt ids occur in several sources, and are a prompt of its own in each")
+    num_shared = int(np.count_nonzero(np.bincount(prompt_id[first_rows]) > 1))
+    text = "prompt ids occur in several sources, and are a prompt of its own in each"
+    notes += counted(num_shared, Finding.detail("shared_prompt_ids", text))
     return own
 
 
-def group_size_warnings(group_ids: Ints, sources: Sequence[str], n_samples: int) -> list[str]:
+def group_size_warnings(group_ids: Ints, sources: Sequence[str], n_samples: int) -> list[Finding]:
     """Return a warning if the data sources differ in their typical group size.
 
     The warning shows how regrouping to `n_samples` changes each source's fraction of the rollouts.
@@ -296,7 +300,9 @@ def group_size_warnings(group_ids: Ints, sources: Sequence[str], n_samples: int)
         f"{name or 'unnamed'} (groups of {usual[name]}) from {before[name]:.0%} to {after[name]:.0%}"
         for name in names[:_MAX_LISTED_SOURCES]
     )
-    return [
+    text = (
         f"the sources differ in their group sizes, and all are played in groups of n_samples={n_samples}, which "
-        f"takes their shares of the rollouts: {shares}; to keep the shares, let n_samples divide every size"
-    ]
+        f"takes their shares of the rollouts: {shares}"
+    )
+    fix = "to keep the shares, let n_samples divide every size"
+    return [Finding.warning("source_shares", text, fix, key="n_samples")]

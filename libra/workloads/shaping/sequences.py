@@ -11,6 +11,7 @@ from typing import Final, Protocol
 import numpy as np
 import numpy.typing as npt
 
+from libra.core.findings import Finding, counted
 from libra.workloads.table import Chunk, Floats, Ints
 
 ROUNDING_TOKENS: Final = 2
@@ -100,7 +101,7 @@ def fork_lengths(chunk: Chunk) -> dict[int, list[int]]:
 
 
 def estimated_prefixes(
-    prompt: Ints, output: Ints, first_turn: Ints, turns_back: Ints | None, known: Ints, notes: list[str]
+    prompt: Ints, output: Ints, first_turn: Ints, turns_back: Ints | None, known: Ints, notes: list[Finding]
 ) -> Ints:
     """Return how many leading tokens each prompt shares with its predecessor. The first matching rule applies.
 
@@ -118,10 +119,11 @@ def estimated_prefixes(
     opening = np.repeat(prompt[first_turn[:-1]], np.diff(first_turn))
     rewritten = ~is_first & (known < 0) & (context - prompt > ROUNDING_TOKENS)
     dropped, compacted = rewritten & (prompt >= previous), rewritten & (prompt < previous)
-    if count := int(dropped.sum()):
-        notes.append(f"{count} turns whose prompt leaves out the output before: previous prompt shared")
-    if count := int(compacted.sum()):
-        notes.append(f"{count} turns whose prompt was compacted: first prompt shared")
+    for turns, text in (
+        (dropped, "turns whose prompt leaves out the output before: previous prompt shared"),
+        (compacted, "turns whose prompt was compacted: first prompt shared"),
+    ):
+        notes += counted(int(turns.sum()), Finding.detail("rewritten_prompts", text))
     rules = [known >= 0, is_first, dropped, compacted]
     return np.minimum(np.select(rules, [known, 0, previous, opening], context), prompt)
 

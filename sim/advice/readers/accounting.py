@@ -6,10 +6,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.frameworks.dialect import SAMPLES
 from libra.frameworks.job import Framework, Job
 from libra.frameworks.options import setting
 from libra.frameworks.settings import ENTRY, Settings, split_outside
+from libra.frameworks.unmodelled import Topic
 
 _PARALLELISM: Final = re.compile(r"(?<=[-_.])e?[tpdec]p(?=[-_])")
 OTHER_PURPOSE: Final = (
@@ -98,10 +100,11 @@ def require_sizes(read: Settings, framework: Framework, job: Job, unread: Sequen
         elif key in read and key in read.defaults and key != framework.MODEL_KEY:
             unsafe_defaults[key] = f"the program fills in the null at {read.place(key)}"
     if switches := [key for key in unknown if read.peek(key).lower() == "true" and read.words(key)]:
-        warnings.append(
+        text = (
             f"{read.place(switches[0])}: {switches[0]} switches on code that is not known; if that adds samples or "
             "passes, the job takes longer than shown"
         )
+        warnings.append(Finding.warning(Topic.UNKNOWN_CODE.name, text))
     if unsafe_defaults:
         raise UserError(
             f"{read.source}: {' and '.join(dict.fromkeys(unsafe_defaults.values()))}, and could set what "

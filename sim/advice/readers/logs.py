@@ -18,9 +18,10 @@ from statistics import median
 from typing import IO, TYPE_CHECKING, Any, Final, TextIO, cast
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.frameworks.files import require_file
 from libra.frameworks.job import Framework
-from libra.frameworks.settings import Entry, Routine, flat_entries, holding, leaves, to_number
+from libra.frameworks.settings import Entry, flat_entries, holding, leaves, to_number
 from libra.system.tables.streams import BadRecord
 from libra.system.text import text_stream
 from sim.advice.readers.frameworks import FRAMEWORKS, TITLES, framework_of_command, framework_of_keys
@@ -259,8 +260,11 @@ class _Steps:
         metrics = {number: found for number, step in self._steps.items() if (found := _figures(step))}
         steady = [step for number, step in metrics.items() if number not in self._warm_ups]
         facts = {
-            Routine("the log repeats steps after a restart, and the later ones count"): self._restarts,
-            Routine(f"one in {self._stride} steps of the log is used"): self._stride > 1,
+            Finding.detail(
+                "logged_steps", "the log repeats steps after a restart, and the later ones count"
+            ): self._restarts,
+            Finding.detail("logged_steps", f"one in {self._stride} steps of the log is used"): self._stride
+            > 1,
             "the log has one step, which includes warm-up": metrics and not steady,
         }
         return steady or list(metrics.values()), list(holding(facts))
@@ -284,7 +288,9 @@ def read_log(path: Path) -> Log:
         )
     for figure, name in (("validation_s", "validation"), ("saving_s", "checkpoints")):
         if any(figure in each for each in steps):
-            notes.append(Routine(f"the time of {name} is left out of the logged steps"))
+            notes.append(
+                Finding.detail("logged_steps", f"the time of {name} is left out of the logged steps")
+            )
     if sizes := finder.dump and sorted(finder.changed & set(finder.dump.framework.DIALECT.sizes)):
         raise UserError(f"{path}: holds runs with different {sizes[0]}; give the log of one run")
     log = _summary(path, steps, (*notes, *more))

@@ -19,8 +19,10 @@ from typing import Final
 from tree_sitter import Node
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.frameworks.files import locate, read_text, roots_of, search
 from libra.frameworks.shell_expansion import ANY, Code, Expander, Span, Word
+from libra.frameworks.unmodelled import Topic
 
 ORIGIN_MARK: Final = "# Written by `libra advise` from "
 """The prefix of the comment linking a rewritten script to its original, so that sourced files can be found."""
@@ -572,7 +574,8 @@ class _Shell(Expander):
             )
         with self._scope(node):
             if [each.text for each in self.lookup("CUDA_LAUNCH_BLOCKING") or ()] == ["1"]:
-                self.reading.warnings.append("CUDA_LAUNCH_BLOCKING=1 makes the host wait for each kernel")
+                text = "CUDA_LAUNCH_BLOCKING=1 makes the host wait for each kernel"
+                self.reading.warnings.append(Finding.warning(Topic.LAUNCH_BLOCKING.name, text))
         passes_on = re.fullmatch(r'"?\$\{?[@*][^}]*\}?"?', self.code.text(nodes[-1])) and len(nodes) > 1
         end = nodes[-2 if passes_on and not self.lookup("@") else -1].end_byte
         span = (nodes[0].start_byte, end) if self.code.is_main else None

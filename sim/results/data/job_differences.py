@@ -7,10 +7,12 @@ from math import isnan, nan
 from typing import Any, Final, TypeAlias
 
 from libra.config.reading.tree import dotted, leaves
+from libra.core.findings import Finding
 from libra.core.names import listed
 from libra.job.findings.statement import placement_of
 from libra.job.policies.sections import SECTIONS, kind_key
 from libra.policies.registry import Role
+from libra.record import findings
 from libra.record.reader import Run
 from sim.results.data.conditions import setting
 
@@ -185,14 +187,14 @@ def same_outcome(first: Mapping[str, float], second: Mapping[str, float]) -> boo
     return all(first.get(name) == second.get(name) for name in OUTCOME if not isnan(first.get(name, nan)))
 
 
-def stored_warnings(runs: Sequence[Run]) -> list[str]:
+def stored_warnings(runs: Sequence[Run]) -> list[Finding]:
     """Return a variant's recorded warnings, which `warnings_of_seeds` selects from its runs for all seeds."""
-    return warnings_of_seeds([run.manifest.get("warnings", []) for run in runs])
+    return warnings_of_seeds([findings.stored_warnings(run.manifest) for run in runs])
 
 
-def warnings_of_seeds(stored: Sequence[Sequence[str]]) -> list[str]:
+def warnings_of_seeds(stored: Sequence[Sequence[Finding]]) -> list[Finding]:
     """Return the warnings of an experiment's first seed, given the warnings of each seed.
 
     A warning that a policy had no effect ("never acted") is kept only if every seed has it.
     """
-    return [line for line in stored[0] if NEVER_ACTED not in line or all(line in each for each in stored)]
+    return [line for line in stored[0] if line.code != "never_acted" or all(line in each for each in stored)]

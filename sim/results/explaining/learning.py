@@ -5,7 +5,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from libra.core.findings import with_code
 from libra.core.ids import Ending
+from libra.core.presenting import note_lines, warning_lines
+from libra.record.findings import stored_notes
 from libra.record.learning import (
     CUT_OFF_REMEDY,
     EVAL_FILE,
@@ -95,8 +98,8 @@ class Learning:
             if (shares := describe_endings(endings_of(rows)))
         ]
         sentences = (describe_left_out(self.steps, self.evaluations), describe_agent_calls(self.steps))
-        notes = self.run.manifest.get("notes", [])
-        changes = [f"At a resume, {note}" for note in notes if " changed " in note and " after step " in note]
+        changed = with_code(stored_notes(self.run.manifest), "changed_at_resume")
+        changes = [f"At a resume, {note}" for note in changed]
         return [each for each in (*ended, *sentences, *changes) if each]
 
     def warnings(self) -> list[str]:
@@ -130,9 +133,9 @@ class Learning:
         lines = wrapped([*lines, *(f"{key}: {text}" for key, text in self.statements().items())])
         if self.steps:
             lines += ["", *columns_of_text(list(zip(*self.table(_PRINTED_STEPS), strict=True)), left=1), ""]
-        notes = [f"warning: {line}" for line in (*self.warnings(), *run_warnings(self.run))]
-        killed = [note for note in manifest.get("notes", []) if "was killed" in note]
-        notes += [f"note: {line}" for line in (*killed, *self.notes())]
+        notes = warning_lines((*self.warnings(), *run_warnings(self.run)))
+        killed = with_code(stored_notes(manifest), "killed")
+        notes += note_lines((*killed, *self.notes()))
         notes += [f"bottleneck: {found}"] if (found := mean_bottleneck([self.run])) else []
         return "\n".join([*lines, *wrapped(notes)])
 

@@ -14,6 +14,7 @@ from libra.config.document import apply_overrides
 from libra.config.reading.tree import Document
 from libra.config.tasks.registry import stored_task
 from libra.core.errors import UserError
+from libra.core.findings import with_code
 from libra.job.deriving.episodes import EVALUATION, SLOTS, slot_keys
 from libra.job.findings.margins import TOO_CLOSE
 from libra.job.loading.aliases import SYNC_MODE
@@ -34,7 +35,7 @@ from sim.results.data.conditions import setting
 from sim.results.explaining.bottleneck import EVALUATION_INTERVAL, REAL_SYNC_MODE, Bottleneck
 from sim.results.judging import judge
 from sim.runner.estimating import fewest_steps, reason_for_whole
-from sim.runner.fitted_sizes import OUTSIDE
+from sim.runner.fitted_sizes import EXTRAPOLATED
 from sim.runner.measuring import Measurement, measure
 from sim.runner.provenance import provenance
 
@@ -168,8 +169,6 @@ def _remarks(run: Run, after: Measurement) -> list[str]:
     remarks = {
         "estimated": after.is_estimate,
         "for the start of the workload": bool(first_prompts(run)),
-        "outside the sizes that the costs were fitted to": any(
-            each.startswith(OUTSIDE) for each in after.warnings
-        ),
+        "outside the sizes that the costs were fitted to": with_code(after.warnings, EXTRAPOLATED),
     }
     return [remark for remark, holds in remarks.items() if holds]

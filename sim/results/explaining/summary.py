@@ -4,6 +4,8 @@ import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from libra.core.findings import with_code
+from libra.record.findings import stored_notes, stored_warnings
 from libra.record.reader import Run
 from libra.record.summary.changes import counted, describe_changes, saved_or_cost
 from libra.record.summary.definitions import METRICS
@@ -14,7 +16,7 @@ from sim.results.explaining.explanation import mean_bottleneck
 from sim.results.judging import Work, work_warnings
 from sim.results.labels import number
 from sim.results.text import MAX_WIDTH
-from sim.runner.extent import SCALE_NOTE, WHOLE_NOTE
+from sim.runner.extent import SCALE_MODEL, SIMULATED_WHOLE
 
 _TRAINING_METRICS = (
     "makespan_s",
@@ -62,7 +64,7 @@ def conclusion_lines(run: Run) -> list[str]:
         lines.append(f"a step takes {speed}, with {sync}")
     if error := run.manifest.get("cost_error"):
         lines.append(f"simulated times may be {error['percent']:g} % off")
-    lines += [note for note in run.manifest.get("notes", ()) if note.startswith((WHOLE_NOTE, SCALE_NOTE))]
+    lines += with_code(stored_notes(run.manifest), SIMULATED_WHOLE, SCALE_MODEL)
     return [
         *lines,
         *_data_lines(run),
@@ -119,7 +121,7 @@ def closing_lines(run: Run) -> list[str]:
 
 def run_warnings(run: Run) -> list[str]:
     """Return the run's recorded warnings, preceded by any on skipped work or settings without effect."""
-    return [*work_warnings([Work.of(run)]), *unused_settings([run]), *run.manifest.get("warnings", [])]
+    return [*work_warnings([Work.of(run)]), *unused_settings([run]), *stored_warnings(run.manifest)]
 
 
 def ending_of(run: Run) -> str:

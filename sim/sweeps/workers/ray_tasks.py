@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.core.errors import RAY, UserError
+from libra.core.findings import Finding
+from libra.core.presenting import say
 from sim.sweeps.config import SWEEP_FILE
 from sim.sweeps.execute import CellResult, Output, run_cell
 from sim.sweeps.grid import Cell
@@ -67,9 +69,8 @@ class RayTasks:
         ray = self._ray
         if ray.is_initialized():
             if self._address != "auto":
-                sys.stderr.write(
-                    f"note: cells run on the open Ray connection, not on a new one to {self._address}\n"
-                )
+                text = f"cells run on the open Ray connection, not on a new one to {self._address}"
+                say([Finding.note("open_ray", text)])
             return
         from_shell = os.environ.get("RAY_ADDRESS")  # noqa: TID251 - It may be `local`.
         address = from_shell if from_shell and self._address == "auto" else self._address

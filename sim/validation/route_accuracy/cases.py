@@ -15,9 +15,9 @@ from libra.policies.prediction.history import CompletedTrajectory, ToolReturn
 from libra.workloads.check import drain, open_trace
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource, preset_of
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, Floats, Ints
+from libra.workloads.turn_columns import NO_TASKS
 
 _STATUSES = tuple(ToolStatus(code) for code in TOOL_STATUS_CODES)
-_NO_TASK = "no task column"
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ def read_trace(path: Path, prompt_from: str | None) -> Asked:
     """
     opened = open_trace(path)
     chunks = drain(opened.source)
-    notes = [note for note in opened.notes if note.startswith(_NO_TASK)]
+    notes = [str(each) for each in opened.findings if each.code == NO_TASKS.code]
     prompts: list[int] = [prompt for chunk in chunks for prompt in chunk.prompt_id.tolist()]
     if prompt_from is not None:
         notes.clear()

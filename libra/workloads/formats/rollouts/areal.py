@@ -3,6 +3,7 @@
 from collections import Counter
 from typing import Any, Final
 
+from libra.core.findings import Finding
 from libra.system.tables.names import items_of, value_at
 from libra.workloads.formats.messages import BadMessage, decoded, text_of
 from libra.workloads.formats.rollouts.record import Rollout, Span, count_of, identity_of, turns_of_spans
@@ -12,8 +13,9 @@ NAME: Final = "dump of AReaL"
 KEYS: Final = ("task_id", "seqlen", "prompt_len", "tail_version")
 ALSO_READ: Final = ("prompt", "completion", "segments", "reward", "sample_idx")
 HAS_BATCHES: Final = False
-_MERGED_TURNS_REMARK: Final = (
-    "have several turns, which this dump does not separate, so their generated tokens form one turn"
+_MERGED_TURNS_REMARK: Final = Finding.warning(
+    "merged_turns",
+    "rollouts have several turns, which this dump does not separate, so they are played as one turn without tools",
 )
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding, counted
 from libra.system.tables.names import find_name, listed, top_name, value_at
 from libra.workloads.formats.bad_records import MISSING_WORDS, Faults
 from libra.workloads.formats.messages import USER_REPLY, BadMessage, is_message, text_of
@@ -28,7 +29,7 @@ from libra.workloads.formats.rollouts.record import (
 )
 from libra.workloads.formats.rollouts.text import Speakers, Texts
 from libra.workloads.formats.tokens import TokenCounter
-from libra.workloads.formats.trace import AS_WRITTEN, MAPPING_HINT, ReadOptions, Trace, counted
+from libra.workloads.formats.trace import AS_WRITTEN, IGNORED_COLUMNS, MAPPING_HINT, ReadOptions, Trace
 
 SPEAKERS: Final[tuple[Speakers, ...]] = ("output", "generated", "dialogue")
 
@@ -126,11 +127,13 @@ class Collector:
     def trace(self, path: Path) -> Trace:
         """Return the collected rollouts as a trace with one row per turn."""
         num_records = len(self.rollouts) + self.unread.count
-        warnings = self.unread.excused(num_records, "records cannot be read, and are left out")
+        warnings = self.unread.excused(num_records, "bad_records", "records cannot be read, and are left out")
         warnings += self._unclear.excused(
-            num_records, "rollouts may hold an environment's text, read as generated"
+            num_records, "unclear_speaker", "rollouts may hold an environment's text, read as generated"
         )
-        notes = self._bad_rewards.excused(num_records, "rewards are not numbers, and count as missing")
+        warnings += self._bad_rewards.excused(
+            num_records, "bad_rewards", "rewards are not numbers, and count as missing"
+        )
         if not self.rollouts:
             raise UserError(
                 f"{path}: no conversation has an assistant message; use logs that hold the replies"
@@ -142,7 +145,8 @@ class Collector:
         # If only some rollouts had a step, it would merely split their groups.
         if not all(each.step for each in self.rollouts):
             warnings += counted(
-                sum(bool(each.step) for each in self.rollouts), "steps are ignored, as others lack one"
+                sum(bool(each.step) for each in self.rollouts),
+                Finding.warning("partial_steps", "steps are ignored, as others lack one"),
             )
             for rollout in self.rollouts:
                 rollout.step = ""
@@ -150,11 +154,10 @@ class Collector:
             self._form,
             "turns",
             turn_table(path, self.rollouts),
-            (*self._notes(), *notes),
+            (*self._assumption_warnings(), *warnings, *self._bad_times.warnings(), *self._notes()),
             groups_by_step=True,
             groups=group_numbers(self.rollouts),
             has_batches=has_batches,
-            warnings=(*self._assumption_warnings(), *warnings, *self._bad_times.warnings()),
         )
 
     def _read(self, value: Any, joined: list[Any] | None) -> Rollout:
@@ -198,33 +201,42 @@ class Collector:
                 f"no record of {path} has {self._mapping[ours]}; correct it", key=f"workload.columns.{key}"
             )
 
-    def _assumption_warnings(self) -> list[str]:
+    def _assumption_warnings(self) -> list[Finding]:
         counter, rollouts = self._texts.counter, self.rollouts
         is_estimated = not counter.is_exact and not all(each.is_counted for each in rollouts)
-        guesses = [counter.note] if is_estimated else []
-        guesses += counted(self._num_empty, "conversations without an assistant message are left out")
+        guesses = [counter.finding] if is_estimated else []
+        guesses += counted(
+            self._num_empty,
+            Finding.warning("no_replies", "conversations without an assistant message are left out"),
+        )
         if self._episodes is not None and self._episodes.num_joined:
-            guesses.append(
+            text = (
                 f"{self._episodes.num_joined:,} rows continue an earlier call, so they are read as further turns of "
-                f"{sum(bool(each.forked_tokens) for each in rollouts):,} episodes; {AS_WRITTEN}"
+                f"{sum(bool(each.forked_tokens) for each in rollouts):,} episodes"
             )
+            guesses.append(Finding.warning("joined_calls", text, AS_WRITTEN, key="workload.tidy"))
         return guesses
 
-    def _notes(self) -> list[str]:
+    def _notes(self) -> list[Finding]:
         """Return notes on how tokens were counted and what was omitted."""
         rollouts, fields = self.rollouts, self._fields
         num_counted = sum(each.is_counted for each in rollouts)
         counter = self._texts.counter
-        notes = [counter.note] if counter.is_exact and num_counted < len(rollouts) else []
-        notes += counted(num_counted, "trajectories have the token counts of their recorded usage")
-        notes += counted(self._num_padding, "rows only pad a batch, and are left out")
+        notes = [counter.finding] if counter.is_exact and num_counted < len(rollouts) else []
         notes += counted(
-            fields.num_joined,
-            "sessions have a row for each request: output_length gives a turn's tokens, and the time between two "
-            "requests is the wait for the reply",
+            num_counted,
+            Finding.detail("recorded_usage", "trajectories have the token counts of their recorded usage"),
         )
+        notes += counted(
+            self._num_padding, Finding.detail("padding", "rows only pad a batch, and are left out")
+        )
+        sessions = (
+            "sessions have a row for each request: output_length gives a turn's tokens, and the time between two "
+            "requests is the wait for the reply"
+        )
+        notes += counted(fields.num_joined, Finding.detail("sessions", sessions))
         remarks = Counter(remark for each in rollouts for remark in each.remarks)
-        notes += [f"{count} rollouts {remark}" for remark, count in remarks.items()]
+        notes += [each for remark, count in remarks.items() for each in counted(count, remark)]
         notes += self._call_notes()
         notes += fields.reward_notes()
         notes += [FROM_NAMES] if self._has_named_steps else []
@@ -232,70 +244,71 @@ class Collector:
         paths += FIELDS["data_source"]
         read = {top_name(path, self._keys) for path in (*paths, *self._mapping.values())}
         if ignored := [key for key in self._keys if key not in read]:
-            notes.append(f"columns ignored: {listed(ignored)}")
+            notes.append(Finding.detail(IGNORED_COLUMNS, f"columns ignored: {listed(ignored)}"))
         if fields.unknown_roles:
+            roles = listed(sorted(fields.unknown_roles))
             notes.append(
-                f"messages of unknown roles count as tool replies: {listed(sorted(fields.unknown_roles))}"
+                Finding.note("unknown_roles", f"messages of unknown roles count as tool replies: {roles}")
             )
         num_repeated = len(rollouts) - len({each.name for each in rollouts})
-        return notes + counted(num_repeated, "repeated ids get a suffix, such as #2")
+        return notes + counted(
+            num_repeated, Finding.detail("repeated_ids", "repeated ids get a suffix, such as #2")
+        )
 
-    def _call_notes(self) -> list[str]:
+    def _call_notes(self) -> list[Finding]:
         """Return notes if the log seems to lack tool calls, tool names or failures, which routers rely on."""
         turns = (turn for each in self.rollouts for turn in each.turns)
         calls = [turn for turn in turns if turn.tool_name not in ("", USER_REPLY)]
         if not calls:
-            return [
-                "no tool call was recognised; if the log has some, add tool_calls to its assistant messages"
-            ]
+            fix = "if the log has some, add tool_calls to its assistant messages"
+            return [Finding.note("no_calls", "no tool call was recognised", fix)]
         notes = counted(
-            sum(turn.tool_name == "tool" for turn in calls), "calls name no tool, and are called tool"
+            sum(turn.tool_name == "tool" for turn in calls),
+            Finding.detail("unnamed_tools", "calls name no tool, and are called tool"),
         )
         if all(turn.tool_ok for turn in calls):
-            notes.append(
-                f"no failure was recognised in {len(calls)} tool calls; if some failed, add is_error to their replies"
-            )
+            text = f"no failure was recognised in {len(calls)} tool calls"
+            notes.append(Finding.note("no_failures", text, "if some failed, add is_error to their replies"))
         return notes
 
 
 class BadTimes:
-    """A filter that zeroes and counts the negative or non-finite durations in a rollout log."""
+    """A filter that removes and counts the negative or non-finite durations in a rollout log."""
 
     def __init__(self) -> None:
         self._count = 0
         self._first = ""
 
     def take_out(self, rollout: Rollout, place: str) -> None:
-        """Replace a rollout's negative or non-finite durations with 0.
+        """Mark a rollout's negative or non-finite durations as missing.
 
         Args:
             place: The record's location, for the warning.
         """
         if rollout.start_s is not None:
-            rollout.start_s = self._valid_or_zero(rollout.start_s, place, "the start of its sandbox")
+            rollout.start_s = self._valid_or_none(rollout.start_s, place, "the start of its sandbox")
         for index, turn in enumerate(rollout.turns):
             if turn.tool_latency_s is not None and not _is_valid_duration(turn.tool_latency_s):
                 is_last = index + 1 == len(rollout.turns)
                 what = "its scoring" if is_last else f"the call after turn {index}"
                 rollout.turns[index] = turn._replace(
-                    tool_latency_s=self._valid_or_zero(turn.tool_latency_s, place, what)
+                    tool_latency_s=self._valid_or_none(turn.tool_latency_s, place, what)
                 )
 
-    def warnings(self) -> list[str]:
+    def warnings(self) -> list[Finding]:
         """Return a warning with the number of invalid durations and the first example, if there were any."""
         if not self._count:
             return []
-        return [
-            f"{self._count} times are negative or lack an end, and count as 0 s; the first is {self._first}"
-        ]
+        text = f"{self._count} times are negative or lack an end, and count as missing; the first is {self._first}"
+        return [Finding.warning("bad_times", text)]
 
-    def _valid_or_zero(self, seconds: float, place: str, what: str) -> float:
+    def _valid_or_none(self, seconds: float, place: str, what: str) -> float | None:
         if _is_valid_duration(seconds):
             return seconds
         self._count += 1
         value = f"takes {seconds:g} s" if isfinite(seconds) else "has no usable start or end"
         self._first = self._first or f"in {place}, where {what} {value}"
-        return 0.0
+        return None
 
 
 def _is_valid_duration(seconds: float) -> bool:

@@ -6,13 +6,14 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from libra.core.errors import UserError
+from libra.core.findings import Finding
 from libra.system.tables.names import find_name, listed
 from libra.system.tables.streams import SUFFIXES, data_suffix, is_table
 from libra.workloads.formats.rollouts import areal, nemo_rl, prime_rl, skyrl
 from libra.workloads.formats.rollouts.record import Rollout
 from libra.workloads.formats.rollouts.text import Texts
 
-FROM_NAMES: Final = "steps are taken from the names of the files"
+FROM_NAMES: Final = Finding.detail("steps_from_names", "steps are taken from the names of the files")
 _PRIME_STEP: Final = r"step_\d+/"
 _LAYOUTS: Final = (
     # prime-rl: `all` has every episode that took time, and `effective` only those used for training.

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from libra.core.findings import Finding
 from libra.system.tables.names import find_name, items_of, listed, value_at
 from libra.workloads.formats import agent_logs
 from libra.workloads.formats.messages import (
@@ -153,13 +154,14 @@ class FieldReader:
         paths += [*TOOL_KEYS, *slime.KEYS] if self._form == COMPLETIONS else []
         return paths + (["output_length", "timestamp", "delay"] if self.num_joined else [])
 
-    def reward_notes(self) -> list[str]:
+    def reward_notes(self) -> list[Finding]:
         """Return a note on which columns of a TRL log were used as the reward, if any."""
         if len(self._reward_keys) < 2:
-            return [f"{key} is read as the reward" for key in self._reward_keys]
-        return [
-            f"the reward is the sum of {listed(self._reward_keys)}; to take one, set workload.columns.reward"
-        ]
+            return [
+                Finding.detail("reward_column", f"{key} is read as the reward") for key in self._reward_keys
+            ]
+        text = f"the reward is the sum of {listed(self._reward_keys)}"
+        return [Finding.note("reward_column", text, "to take one, set workload.columns.reward")]
 
     def _name(self, record: Any, task: str, *, is_session: bool) -> str:
         trial = text_of(value_at(record, "trial"))
@@ -261,9 +263,10 @@ def _follow_summed_usage(rollout: Rollout, record: Any, *, is_exact: bool) -> No
     if not recorded:
         return
     if recorded < (counted if is_exact else _MIN_RECORDED_RATIO * counted):
-        rollout.remarks += (
-            "have more text than their recorded usage, which may be one call's, and keep the text's",
+        text = (
+            "rollouts have more text than their recorded usage, which may be one call's, and keep the text's"
         )
+        rollout.remarks += (Finding.detail("ignored_usage", text),)
         return
     before = given = 0  # Cumulative output tokens, before and after scaling.
     for index, turn in enumerate(rollout.turns):
@@ -272,9 +275,8 @@ def _follow_summed_usage(rollout: Rollout, record: Any, *, is_exact: bool) -> No
         output_tokens = max(1, round(recorded * before / counted) - given)
         given += output_tokens
         rollout.turns[index] = turn._replace(prompt_tokens=prompt_tokens, output_tokens=output_tokens)
-    rollout.remarks += (
-        "have the output tokens of their recorded usage, divided among their turns by the text",
-    )
+    text = "rollouts have the output tokens of their recorded usage, divided among their turns by the text"
+    rollout.remarks += (Finding.detail("divided_usage", text),)
 
 
 def _recorded_tokens(record: Any) -> int:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from math import inf, nan
 from typing import Any, Final
 
+from libra.core.findings import Finding
 from libra.system.tables.names import items_of, value_at
 from libra.workloads.formats.messages import BadMessage, Message, Turn, parse_messages, text_of, turns_of
 from libra.workloads.formats.rollouts.record import Rollout, count_of, identity_of, spans_of_mask
@@ -56,7 +57,9 @@ def add_times(rollout: Rollout, record: Any) -> None:
     """Add the record's sandbox startup and scoring durations to the rollout, using NaN if unknown."""
     traces = _trained_traces(record)
     if not any(value_at(each, "timing") for each in traces):
-        rollout.remarks += ("have no timing, so their starts and their scoring take 0 s",)
+        rollout.remarks += (
+            Finding.note("no_timing", "rollouts have no timing of their starts and their scoring"),
+        )
         return
     rollout.start_s, num_turns = 0.0, 0
     for trace in traces:

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
+from libra.core.findings import Finding
 from libra.system.tables.table import Ints, Table
 from libra.workloads.formats.messages import BadMessage, Turn
 
@@ -33,7 +34,7 @@ class Rollout:
         prompt: A prompt id that is stable across epochs.
         group: The group id. By default, a prompt's rollouts in one step form a group.
         reward: The reward as logged.
-        remarks: Assumptions made in parsing, each worded to complete a note that starts "12 rollouts".
+        remarks: Assumptions made in parsing, each worded to follow a count, as in "12 rollouts have".
         continues: Whether these turns belong to the previous rollout, which was logged in several parts.
         forked_tokens: Tokens trained on in addition to the final context, from earlier LLM calls that are
             trained as separate sequences.
@@ -49,7 +50,7 @@ class Rollout:
     prompt: str = ""
     group: str = ""
     reward: Any = None
-    remarks: tuple[str, ...] = ()
+    remarks: tuple[Finding, ...] = ()
     continues: bool = False
     forked_tokens: int = 0
     is_padding: bool = False

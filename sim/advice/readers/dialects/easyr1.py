@@ -23,6 +23,7 @@ from libra.frameworks.job import (
     coefficient,
 )
 from libra.frameworks.settings import Changes, Release, Settings, holding
+from libra.frameworks.unmodelled import Topic
 
 NAME: str = "easyr1"
 _ACTOR: Final = "worker.actor."
@@ -30,12 +31,12 @@ _CRITIC: Final = "worker.critic."
 _ROLLOUT: Final = "worker.rollout."
 MODEL_KEY: str = f"{_ACTOR}model.model_path"
 CLUSTER_KEYS: tuple[str, str] = ("trainer.nnodes", "trainer.n_gpus_per_node")
-NOT_MODELLED: dict[str, str] = {
-    "validation": r"^trainer\.(val|test)_freq=",
-    "checkpoints": r"^trainer\.save_freq=",
-    "images": r"rollout\.limit_images=|model\.model_path=.*[-_]vl",
-    "a fixed response length": r"rollout\.ignore_eos=",
-    "kernel, sharding and loading options": r"\.fsdp\.|use_torch_compile|enable_chunked_prefill|"
+NOT_MODELLED: dict[Topic, str] = {
+    Topic.VALIDATION: r"^trainer\.(val|test)_freq=",
+    Topic.CHECKPOINTS: r"^trainer\.save_freq=",
+    Topic.IMAGES: r"rollout\.limit_images=|model\.model_path=.*[-_]vl",
+    Topic.FIXED_LENGTH: r"rollout\.ignore_eos=",
+    Topic.LOADING_OPTIONS: r"\.fsdp\.|use_torch_compile|enable_chunked_prefill|"
     r"optim\.strategy=\w+16",
 }
 DIALECT: dialect.Dialect = dialect.Dialect(

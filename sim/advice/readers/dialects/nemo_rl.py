@@ -24,25 +24,26 @@ from libra.frameworks.job import (
     is_true,
 )
 from libra.frameworks.settings import Changes, Release, Settings, holding
+from libra.frameworks.unmodelled import Topic
 
 NAME: str = "nemo_rl"
 MODEL_KEY: str = "policy.model_name"
 CLUSTER_KEYS: tuple[str, str] = ("cluster.num_nodes", "cluster.gpus_per_node")
-NOT_MODELLED: dict[str, str] = {
-    "a reward model": r"^env\.reward_model\.enabled=",
-    "validation": r"^grpo\.val_period=",
-    "checkpoints": r"^checkpointing\.enabled=",
-    "speculative decoding": r"speculative_config\.",
-    "multi-token prediction": r"mtp_num_layers=",
-    "DeepEP": r"moe_enable_deepep=",
-    "offloading between passes": r"dtensor_cfg\.cpu_offload=",
-    "quantisation-aware training": r"^policy\.quant_cfg",
-    "routing replay": r"router_replay\.enabled=",
-    "the single controller's pipeline": r"^async_rl\.",
-    "another weight transport": r"refit_transport=",
-    "the data plane": r"^data_plane\.enabled=",
-    "engine options": r"^policy\.generation\.(vllm_kwargs|\w+_cfg|mcore_generation_config)\.",
-    "kernel and overlap options": r"^policy\.(megatron|dtensor)_cfg\.|^policy\.(logprob_|offload_|refit_)",
+NOT_MODELLED: dict[Topic, str] = {
+    Topic.REWARD_MODEL: r"^env\.reward_model\.enabled=",
+    Topic.VALIDATION: r"^grpo\.val_period=",
+    Topic.CHECKPOINTS: r"^checkpointing\.enabled=",
+    Topic.SPECULATIVE_DECODING: r"speculative_config\.",
+    Topic.MTP: r"mtp_num_layers=",
+    Topic.DEEPEP: r"moe_enable_deepep=",
+    Topic.PASS_OFFLOADING: r"dtensor_cfg\.cpu_offload=",
+    Topic.QUANTISED_TRAINING: r"^policy\.quant_cfg",
+    Topic.ROUTING_REPLAY: r"router_replay\.enabled=",
+    Topic.SINGLE_CONTROLLER: r"^async_rl\.",
+    Topic.OTHER_TRANSPORT: r"refit_transport=",
+    Topic.DATA_PLANE: r"^data_plane\.enabled=",
+    Topic.ENGINE_OPTIONS: r"^policy\.generation\.(vllm_kwargs|\w+_cfg|mcore_generation_config)\.",
+    Topic.OVERLAP_OPTIONS: r"^policy\.(megatron|dtensor)_cfg\.|^policy\.(logprob_|offload_|refit_)",
 }
 DIALECT: dialect.Dialect = dialect.Dialect(
     title="NeMo RL",

@@ -24,34 +24,35 @@ from libra.frameworks.job import (
     coefficient,
 )
 from libra.frameworks.settings import ENTRY, Changes, Release, Settings, holding
+from libra.frameworks.unmodelled import Topic
 
 NAME: str = "slime"
 MODEL_KEY: str = "--hf-checkpoint"
 CLUSTER_KEYS: tuple[str, str] = ("--actor-num-nodes", "--actor-num-gpus-per-node")
-NOT_MODELLED: dict[str, str] = {
-    "a teacher": r"^--use-opd=",
-    "a reward model on a server": r"^--rm-url=",
-    "skipped stages": r"^--(debug-rollout-only|load-debug-rollout-data)=",
-    "settings in another file": r"^--custom-config-path=",
-    "over-sampling": r"^--over-sampling-batch-size=",
-    "partial rollouts": r"^--partial-rollout=",
-    "evaluation": r"^--eval-interval=",
-    "checkpoints": r"^--save-interval=",
-    "speculative decoding": r"^--sglang-speculative-algorithm=",
-    "multi-token prediction": r"^--enable-mtp-training=",
-    "DeepEP": r"deepep",
-    "separate prefill": r"^--prefill-num-servers=|^--sglang-config=",
-    "routing replay": r"routing-replay=",
-    "interleaved or uneven pipelines": r"virtual-pipeline|pipeline-num-layers",
-    "another weight transport": r"^--update-weight-mode=delta|^--update-weight-transport=disk",
-    "deterministic kernels": r"deterministic",
-    "images": r"^--multimodal-keys=",
-    "INT4 weights": r"^--hf-checkpoint=.*int4",
-    "LoRA": r"^--lora-",
-    "engine options": r"^--sglang-(?!router|log|watchdog)",
-    "kernel and overlap options": r"^--(moe-(token-dispatcher|grouped|permute)|overlap-|attention-backend|fp8-|"
+NOT_MODELLED: dict[Topic, str] = {
+    Topic.TEACHER: r"^--use-opd=",
+    Topic.REWARD_SERVER: r"^--rm-url=",
+    Topic.SKIPPED_STAGES: r"^--(debug-rollout-only|load-debug-rollout-data)=",
+    Topic.OTHER_FILE: r"^--custom-config-path=",
+    Topic.OVER_SAMPLING: r"^--over-sampling-batch-size=",
+    Topic.PARTIAL_ROLLOUTS: r"^--partial-rollout=",
+    Topic.EVALUATION: r"^--eval-interval=",
+    Topic.CHECKPOINTS: r"^--save-interval=",
+    Topic.SPECULATIVE_DECODING: r"^--sglang-speculative-algorithm=",
+    Topic.MTP: r"^--enable-mtp-training=",
+    Topic.DEEPEP: r"deepep",
+    Topic.SEPARATE_PREFILL: r"^--prefill-num-servers=|^--sglang-config=",
+    Topic.ROUTING_REPLAY: r"routing-replay=",
+    Topic.UNEVEN_PIPELINES: r"virtual-pipeline|pipeline-num-layers",
+    Topic.OTHER_TRANSPORT: r"^--update-weight-mode=delta|^--update-weight-transport=disk",
+    Topic.DETERMINISTIC_KERNELS: r"deterministic",
+    Topic.IMAGES: r"^--multimodal-keys=",
+    Topic.INT4_WEIGHTS: r"^--hf-checkpoint=.*int4",
+    Topic.LORA: r"^--lora-",
+    Topic.ENGINE_OPTIONS: r"^--sglang-(?!router|log|watchdog)",
+    Topic.OVERLAP_OPTIONS: r"^--(moe-(token-dispatcher|grouped|permute)|overlap-|attention-backend|fp8-|"
     r"(no-)?\w+(-\w+)*-fusion|tp-comm|transformer-impl|log-probs-(max|chunk)|recompute-loss)",
-    "offloading between stages": r"^--(no-)?offload",
+    Topic.STAGE_OFFLOADING: r"^--(no-)?offload",
 }
 DIALECT: dialect.Dialect = dialect.Dialect(
     title="slime",

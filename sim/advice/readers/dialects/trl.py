@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from libra.config.trl import ADAM, GRPO, ONLY, SETTINGS
 from libra.core.errors import UserError, option
+from libra.core.findings import Finding
 from libra.frameworks import dialect
 from libra.frameworks import job as jobs
 from libra.frameworks.files import is_file, locate, program_file, read_text, roots_of
@@ -22,6 +23,7 @@ from libra.frameworks.job import Algorithm, Deployment, Engines, Job, Mode, Trai
 from libra.frameworks.options import SET, VERSION, setting
 from libra.frameworks.settings import ENTRY, Changes, Entry, Release, Settings, holding, read_yaml
 from libra.frameworks.shell_expansion import Word
+from libra.frameworks.unmodelled import Topic
 from sim.advice.readers.dialects.trl_program import SIZES, TRAINER_KEY, TRAINERS
 from sim.advice.readers.forks import trainer_files
 
@@ -33,17 +35,17 @@ _ACCUMULATION: Final = "--gradient_accumulation_steps"
 _SERVER_GPUS: Final = "--vllm_server_gpus"
 """A Libra-only `--set` key for the vLLM server's GPU count, since TRL starts the server separately."""
 CLUSTER_KEYS: tuple[str, str] = ("--nnodes", "--nproc_per_node")
-NOT_MODELLED: dict[str, str] = {
-    "a reward model": r"^--reward_model_name_or_path=",
-    "evaluation": r"^--eval_strategy=(?!no)",
-    "checkpoints": r"^--save_(steps|strategy)=(?!no)",
-    "fused kernels": r"^--use_liger",
-    "images": r"^--(max_pixels|image_folders?|image_root)=|^--model_name_or_path=.*[-_]vl",
-    "quantised weights": r"^--(load_in_[48]bit|quantization_config)=",
-    "frozen or removed layers": r"^--(requires_grad|num_hidden_layers)=",
-    "another response limit": r"^--generation_kwargs=?.*(_tokens|ignore_eos)",
-    "offloading between passes": r"^--(activation_offloading|ds3_gather_for_generation)=",
-    "kernel and optimizer options": r"^--(attn_implementation|optim|torch_compile|tf32|cache_implementation|"
+NOT_MODELLED: dict[Topic, str] = {
+    Topic.REWARD_MODEL: r"^--reward_model_name_or_path=",
+    Topic.EVALUATION: r"^--eval_strategy=(?!no)",
+    Topic.CHECKPOINTS: r"^--save_(steps|strategy)=(?!no)",
+    Topic.FUSED_KERNELS: r"^--use_liger",
+    Topic.IMAGES: r"^--(max_pixels|image_folders?|image_root)=|^--model_name_or_path=.*[-_]vl",
+    Topic.QUANTISED_WEIGHTS: r"^--(load_in_[48]bit|quantization_config)=",
+    Topic.FROZEN_LAYERS: r"^--(requires_grad|num_hidden_layers)=",
+    Topic.OTHER_LIMIT: r"^--generation_kwargs=?.*(_tokens|ignore_eos)",
+    Topic.PASS_OFFLOADING: r"^--(activation_offloading|ds3_gather_for_generation)=",
+    Topic.OPTIMIZER_OPTIONS: r"^--(attn_implementation|optim|torch_compile|tf32|cache_implementation|"
     r"use_transformers_\w+|vllm_model_impl)=",
 }
 DIALECT: dialect.Dialect = dialect.Dialect(
@@ -301,8 +303,9 @@ def _per_node(num_gpus: int) -> int:
 
 
 def _assumptions(settings: Settings, backend: str) -> tuple[str, ...]:
+    as_vllm = "transformers' generation is modelled as vLLM without CUDA graphs"
     facts = {
-        "transformers' generation is modelled as vLLM without CUDA graphs": backend == "transformers",
+        Finding.note(Topic.TRANSFORMERS.name, as_vllm): backend == "transformers",
         f"the vLLM server has 1 GPU of its own (--set {_SERVER_GPUS[2:]}=N)": backend == "server"
         and _SERVER_GPUS not in settings,
         "the trainer is plain data-parallel (--set zero_stage=N)": not _zero_stage(settings),
