@@ -10,7 +10,7 @@ There are three kinds of choice:
 import os
 import re
 from collections.abc import Collection, Mapping
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias, cast
 
 from libra.config.reading.tree import Document, KeyPath, Origin, Rank, dotted, leaves, typed
 from libra.config.unchecked import origin_at, value_at
@@ -153,6 +153,7 @@ def refuse_ambiguous_files(document: Document) -> None:
 
 
 def _may_name_file(path: KeyPath, value: Any) -> bool:
-    if isinstance(value, str) and os.path.isabs(value):
+    first: Any = next(iter(cast(list[Any], value)), None) if isinstance(value, list) else value
+    if isinstance(first, str) and os.path.isabs(first):
         return False
     return str(path[-1]).endswith(("path", "calibrations")) or (isinstance(value, str) and "." in value)

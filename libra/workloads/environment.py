@@ -60,7 +60,7 @@ class EnvironmentWorkload:
     task's settings. For a custom environment or agent, set them here.
     """
     evaluation: EvaluationLoad | None = None
-    """The evaluations to simulate. Libra derives them from `executor.evaluation` if it sets `max_tasks`."""
+    """The evaluations to simulate. Libra derives them from `executor.evaluation` and the held-out data."""
 
     def __post_init__(self) -> None:
         if self.max_prompts < 0:

@@ -146,13 +146,16 @@ def fluid_warnings(fleet: ResolvedFleet) -> list[str]:
     ]
 
 
-def evaluation_warnings(fleet: ResolvedFleet) -> list[str]:
-    """Return a warning for each pipeline with evaluations, which only a standalone run simulates."""
-    return [
-        f"pipeline {name}: a simulated fleet leaves out its evaluations"
-        for name, pipeline in fleet.pipelines.items()
-        if getattr(pipeline.resolved.experiment.workload, "evaluation", None) is not None
-    ]
+def reject_evaluations(fleet: ResolvedFleet) -> None:
+    """Raise UserError if a pipeline evaluates between its steps, which only a standalone run simulates."""
+    for name, pipeline in fleet.pipelines.items():
+        evaluation = pipeline.resolved.executor.evaluation
+        if evaluation.is_on and evaluation.interval_steps:
+            raise UserError(
+                f"pipeline {name} evaluates between its steps, which a simulated fleet cannot do",
+                key="executor.evaluation.interval_steps",
+                fix="set it to 0 for the simulation",
+            )
 
 
 def short_run_warnings(fleet: ResolvedFleet, run: FleetRun) -> list[str]:

@@ -10,14 +10,16 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import pandas as pd
 
+from libra.config.reading.tree import Document, copied
 from libra.core.layouts import gpus_of, name_of
 from libra.core.presenting import warning_lines
 from libra.job.sources.env_table import TASKS, VARIABLES
+from libra.migrations.tree import value_of
 from libra.record.reader import Run
 from libra.record.summary.metrics import METRICS
 from libra.record.summary.text import is_estimate
 from sim.results.data.conditions import job_statement, played_workload, sample_line, setting, setup_parts
-from sim.results.data.job_differences import job_difference
+from sim.results.data.job_differences import job_difference, other_settings
 from sim.results.explaining.explanation import cause
 from sim.results.explaining.summary import wrapped
 from sim.results.judging import LENGTH_TOLERANCE, Work, unequal_work
@@ -123,7 +125,9 @@ def comparison_of(runs: Mapping[str, Run], base: str) -> Comparison:
     lines = (line for name in others for line in _conclusion(runs, base, name, unlike[name]))
     found._conclusions = list(lines)  # pyright: ignore[reportPrivateUsage]
     found._runs = {str(name): run for name, run in runs.items()}  # pyright: ignore[reportPrivateUsage]
-    jobs = {name: job_difference(runs[base].config, runs[name].config) for name in others}
+    jobs = {
+        name: job_difference(runs[base].config, _with_paths_of(runs[base], runs[name])) for name in others
+    }
     found._jobs = [  # pyright: ignore[reportPrivateUsage]
         *job_statement([runs[base]])[:1],
         *(f"the job of {name} differs from that of {base} {each}" for name, each in jobs.items() if each),
@@ -198,15 +202,31 @@ def _data_differences(base: Run, run: Run) -> list[str]:
         found.append(f"samples of {after:,.0f} tokens on average against {before:,.0f}")
     if base.manifest.get("world") == run.manifest.get("world"):
         found += [
-            f"the workload has {text}" for text in _describe_differences(_workload(base), _workload(run))[:1]
+            f"the workload has {text}"
+            for text in _describe_differences(_workload(base, base), _workload(run, base))[:1]
         ]
     return [*found, *filter(None, [unequal_work([(Work.of(base), Work.of(run))], "output_tokens_per_s")])]
 
 
-def _workload(run: Run) -> Mapping[str, Any]:
+def _workload(run: Run, base: Run) -> Mapping[str, Any]:
     if run.manifest.get("world") == "executor":
         return setting(run, TASKS, {})
-    return played_workload(setting(run, "workload", {}))
+    return played_workload(_with_paths_of(base, run).get("workload", {}))
+
+
+def _with_paths_of(base: Run, run: Run) -> dict[str, Any]:
+    """Return the run's config, in which a workload's file that `base` also reads is spelt as it is there."""
+    own = Document(copied(run.config))
+    for key, name in other_settings(run.config).items():
+        theirs = value_of(base.config, key)
+        is_file = key.startswith("workload.") and key.endswith("path") and name and theirs
+        if is_file and _workload_file(run, name) == _workload_file(base, theirs):
+            own.replace(key, theirs, "")
+    return own.tree
+
+
+def _workload_file(run: Run, name: str) -> Path:
+    return Path(run.host.get("workload_folder", ""), name).resolve()
 
 
 def _has_toy_tasks(run: Run) -> bool:

@@ -15,7 +15,7 @@ from libra.core.findings import Finding, notes_in, warnings_in
 from libra.job.choices import is_chosen
 from libra.job.deriving.hardware import model_warnings
 from libra.job.deriving.table import contradictions, missing_time_factor
-from libra.job.findings.key_effects import unpriced_warnings
+from libra.job.findings.key_effects import require_evaluation_size, unpriced_warnings
 from libra.job.findings.statement import job_lines, marks_of
 from libra.job.findings.warnings import layout_warnings, unused_draft
 from libra.job.resolved import Resolved
@@ -66,6 +66,8 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
     for name, job in resolved.sources().items():
         with in_source(name):
             _check_passes(job, parts.get(name))
+            if source is not None:
+                require_evaluation_size(job)
         found = warnings_in(workload_findings(parts[name])) if name in parts else []
         warnings += (about_source(each, name) for each in found)
     check_prompts_last(resolved)

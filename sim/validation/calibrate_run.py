@@ -32,6 +32,7 @@ from libra.cost.serving.sources import RolloutCostConfig
 from libra.cost.serving.speculation import KEY, schedule_of
 from libra.cost.training.step_time import TrainCost, TrainCostConfig
 from libra.frameworks.hosted import HostedJob, steps_of, stored_job
+from libra.job.loading.profiles import PROFILE
 from libra.job.resolve import resolve
 from libra.job.resolved import Resolved
 from libra.record.reader import Run
@@ -200,6 +201,9 @@ def calibrate_run(directory: Path) -> RunCalibration:
     calibration.settings |= {row.key: row.value for row in of_gaps}
     calibration.rows += of_gaps
     calibration.settings["cost.fitted_sizes"] = ranges(recorded_sizes(calibration.run))
+    # The factors correct this profile's times, and would be wrong for another's.
+    if profile := calibration.resolved({}).experiment.cost.profile:
+        calibration.settings[PROFILE] = profile
     return calibration
 
 

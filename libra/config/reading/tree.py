@@ -15,6 +15,7 @@ from libra.core.errors import UserError
 from libra.migrations.tree import drop
 from libra.system.bounded_yaml import MAX_DEPTH
 
+_KIND_KEYS: Final = ("kind", "scheduler_type")
 _OUTSIDE_FILES: Final = ("--set", "$")
 """The label prefixes of values that come from the command line or from environment variables."""
 _FILE_AND_LINE: Final = re.compile(r"(.*?):\d+(?=:|$)")
@@ -149,6 +150,8 @@ class Document:
             files that it refers to may no longer exist.
         is_settled: Whether the tree already has the values derived from the job's rollout table or run record, so
             that resolving it again need not read those files.
+        for_other_kinds: The key path and origin of each value that a base file gave to a section whose kind, such
+            as its policy, a later file has changed.
     """
 
     tree: Tree = field(default_factory=dict[str, Any])
@@ -158,6 +161,7 @@ class Document:
     policies: Mapping[tuple[str, str], Any] = field(default_factory=dict[tuple[str, str], Any])
     stored: bool = False
     is_settled: bool = False
+    for_other_kinds: frozenset[tuple[KeyPath, str]] = frozenset()
 
     def origin(self, path: KeyPath) -> Origin:
         """Return where the value at `path` was set, falling back to its nearest enclosing section."""
@@ -232,6 +236,12 @@ class Document:
 
     def merge(self, child: "Document") -> None:
         """Merge `child` into this config, as if `child` had this one as its `base_config`."""
+        for *section, name in _paths(child.tree, ()):
+            if name in _KIND_KEYS:
+                before, after = (each.section(tuple(section)).tree for each in (self, child))
+                paths = [(*section, key) for key in before.keys() - after.keys()]
+                if before.get(name) != after.get(name):
+                    self.for_other_kinds |= {(path, str(self.origin(path))) for path in paths}
         dropped = _merge(self.tree, child.tree, ())
         for path in _paths(child.tree, ()):
             self.origins[path] = child.origin(path)

@@ -33,7 +33,7 @@ from libra.job.deriving.trainer import (
     runs_as_libra,
 )
 from libra.job.loading.aliases import SYNC_MODE
-from libra.job.policies.requirements import check_admission
+from libra.job.policies.requirements import check_admission, check_source_limits
 from libra.job.policies.sections import SECTIONS, kind_key
 from libra.job.resolved import ChosenPolicy, Resolved, to_plain
 from libra.job.router_files import locate_history
@@ -57,6 +57,7 @@ def assemble(spec: Spec) -> Resolved:
     check_admission(experiment, admission.entry, spec.document)
     check_work_ahead(experiment, policies["training"].config, spec.document)
     if not spec.document.stored:
+        check_source_limits(experiment, admission.entry, spec.document)
         check_starts_ahead(experiment, admission.entry, admission.config, spec.document)
     private = {**spec.private, "executor": executor} if spec.runs else spec.private
     return Resolved(experiment, policies, private, spec.document, spec, executor)

@@ -1,6 +1,5 @@
 """Derives the simulator's episode limits, tool concurrency limits and evaluation load from a job's task."""
 
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
@@ -22,6 +21,7 @@ from libra.config.tasks.questions import (
     SearchR1Config,
 )
 from libra.config.tasks.registry import TaskConfig
+from libra.job.deriving.evaluation import num_evaluation_tasks
 from libra.job.spec import Spec
 from libra.system.slurm.config import option_values
 from libra.workloads.job_load import EpisodeSlots, EvaluationLoad
@@ -182,21 +182,10 @@ def requested_cores(options: tuple[str, ...], gpus_per_node: int) -> int:
 
 def _evaluation_load(spec: Spec, executor: ExecutorConfig) -> EvaluationLoad | None:
     config = executor.evaluation
-    generated = 0 if config.data_path else _generated_test_tasks(spec.task, config.environment)
-    # The size of a held-out file is unknown until a run reads it.
-    num_tasks = min(filter(None, (config.max_tasks, generated)), default=0)
-    if not (config.is_on and num_tasks):
+    if not (config.is_on and (num_tasks := num_evaluation_tasks(spec, config))):
         return None
     turn_tokens = _real_limits(spec, config.max_new_tokens).max_turn_tokens if config.max_new_tokens else None
     return EvaluationLoad(num_tasks, config.n_samples, config.interval_steps, turn_tokens)
-
-
-def _generated_test_tasks(task: TaskConfig | None, overrides: Mapping[str, Any]) -> int:
-    """Return how many held-out problems a toy task generates for evaluation, or 0 if it generates none."""
-    if not isinstance(task, CompareConfig | LookupConfig):
-        return 0
-    count = overrides.get("num_test_tasks", task.num_test_tasks)
-    return count if type(count) is int and count > 0 else 0
 
 
 def has_graded_rewards(task: TaskConfig | None) -> bool:

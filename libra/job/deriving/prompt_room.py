@@ -14,15 +14,16 @@ from libra.config.model_files import tokenizer_file
 from libra.config.tasks import prompt_columns
 from libra.config.tasks.coding import CodeAgentConfig, R2EGymConfig
 from libra.config.tasks.questions import DapoMathConfig, DatasetConfig, Gsm8kConfig, SearchR1Config
-from libra.config.tasks.registry import PLACE, TASK_CONFIGS, TaskConfig, merged, task_config
+from libra.config.tasks.registry import TASK_CONFIGS, TaskConfig, merged, task_config
 from libra.core.errors import UserError
 from libra.core.findings import Finding
 from libra.job.choices import CHOSEN
 from libra.job.deriving.context import CONTEXT, PROMPT_TOKENS, longest_trainable, turns_of
 from libra.job.deriving.episodes import task_limits
+from libra.job.deriving.evaluation import EVALUATION, held_out_data, training_data
 from libra.job.deriving.table import local_tokenizers
 from libra.job.spec import Spec
-from libra.system.tables.folders import held_out_path, training_files
+from libra.system.tables.folders import training_files
 from libra.workloads.mix import about_source
 from libra.workloads.prompt_lengths import LongestPrompts, PromptColumns, longest_prompts
 
@@ -31,7 +32,6 @@ _TEMPLATE_TOKENS: Final = 512
 """The tokens allowed for a chat template's own text and a built-in task's instructions."""
 _TOOLS_TOKENS: Final = 1024
 """The tokens allowed for the descriptions of a repair task's tools."""
-_EVALUATION: Final = ("executor", "evaluation")
 
 
 class _Data(NamedTuple):
@@ -114,26 +114,19 @@ def _unread_note(error: Exception) -> Finding:
 
 def _data_of(spec: Spec) -> Iterator[_Data]:
     """Yield a task's training data, and its evaluation data if it is evaluated. May raise UserError."""
-    if spec.environment is None:
+    if spec.environment is None or (path := training_data(spec)) is None:
         return
-    settings, folder_of = spec.environment.environment, spec.document.folder_of
-    if not (name := settings.get("data_path")) or not isinstance(name, str):
-        return
-    path, turn_tokens = folder_of((*PLACE, "data_path")) / name, spec.executor.sampling.max_new_tokens or 0
+    settings, turn_tokens = spec.environment.environment, spec.executor.sampling.max_new_tokens or 0
     yield _Data(spec.task, path, turn_tokens)
     evaluation = spec.executor.evaluation
-    if not (evaluation and evaluation.is_on):
-        return
-    if evaluation.data_path:
-        path = folder_of((*_EVALUATION, "data_path")) / evaluation.data_path
-    if held_out := held_out_path(path) or (path if evaluation.data_path else None):
+    if evaluation and evaluation.is_on and (held_out := held_out_data(spec, evaluation)):
         task = _evaluation_task(spec, merged(settings, evaluation.environment))
         yield _Data(task, held_out, evaluation.max_new_tokens or turn_tokens)
 
 
 def _evaluation_task(spec: Spec, settings: Mapping[str, Any]) -> TaskConfig | None:
     is_built_in = settings.get("kind") in TASK_CONFIGS
-    return task_config(settings, spec.document, (*_EVALUATION, "environment")) if is_built_in else None
+    return task_config(settings, spec.document, (*EVALUATION, "environment")) if is_built_in else None
 
 
 def _need(spec: Spec, data: _Data, context: int, limit: int) -> _Need:

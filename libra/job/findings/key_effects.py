@@ -11,6 +11,8 @@ from libra.config.install_paths import manual_page
 from libra.config.reading.tree import dotted, leaves
 from libra.config.tasks.agent import AgentConfig
 from libra.config.tasks.coding import R2EGymConfig
+from libra.config.unchecked import origin_at
+from libra.core.errors import UserError
 from libra.core.findings import Finding
 from libra.job.choices import is_chosen
 from libra.job.deriving.episodes import ASSUMED_CORES_PER_GPU, PER_NODE, SLOTS, requested_cores
@@ -76,7 +78,7 @@ def unpriced_warnings(job: Resolved) -> list[Finding]:
         and not is_chosen(job.document, key)
         and value not in UNPRICED[key]
     }
-    lines = [*_unknown_evaluations(job), *_unknown_slots(job)]
+    lines = _unknown_slots(job)
     if not slow:
         return lines
     listed = ", ".join(f"{key}={slow[key]}" for key in UNPRICED if key in slow)
@@ -85,15 +87,18 @@ def unpriced_warnings(job: Resolved) -> list[Finding]:
     return [Finding.warning("not_modelled", text, f"see {page}"), *lines]
 
 
-def _unknown_evaluations(job: Resolved) -> list[Finding]:
+def require_evaluation_size(job: Resolved) -> None:
+    """Raise UserError if the job evaluates between steps, and the number of its held-out tasks is unknown."""
     evaluation, workload = job.executor.evaluation, job.experiment.workload
-    is_modelled = isinstance(workload, EnvironmentWorkload) and workload.evaluation is not None
-    if is_modelled or not (evaluation.is_on and evaluation.interval_steps):
-        return []
-    return [
-        "not modelled, because the evaluations' size is unknown: executor.evaluation.interval_steps="
-        f"{evaluation.interval_steps}; set executor.evaluation.max_tasks to the number of held-out tasks"
-    ]
+    is_known = not isinstance(workload, EnvironmentWorkload) or workload.evaluation is not None
+    if evaluation.is_on and evaluation.interval_steps and not is_known:
+        key = "executor.evaluation.max_tasks"
+        raise UserError(
+            "is required to simulate the evaluations, because their data cannot be counted here",
+            place=origin_at(job.document, "executor.evaluation.interval_steps"),
+            key=key,
+            fix=f"add the line `{key}: N` with the number of held-out tasks",
+        )
 
 
 def _unknown_slots(job: Resolved) -> list[Finding]:

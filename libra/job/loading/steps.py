@@ -12,7 +12,7 @@ from libra.job.loading.adapter import follow_adapter
 from libra.job.loading.aliases import merge_mirrored, rename_aliases
 from libra.job.loading.profiles import with_profile
 from libra.job.loading.recorded_job import fill_from_record
-from libra.job.policies.sections import with_full_policy_names
+from libra.job.policies.sections import drop_replaced_settings, with_full_policy_names
 from libra.job.sizes import check_sizes
 
 
@@ -25,6 +25,7 @@ def load(document: Document) -> None:
     if not document.stored:
         expand_short_keys(document)
         check_sizes(document)
+    drop_replaced_settings(document)
     rename_aliases(document)
     read_age_limit(document)
     if not (document.stored or document.is_settled):

@@ -14,6 +14,7 @@ from libra.policies.registry import PolicyEntry
 from libra.policies.start_ahead import AheadLimits
 from libra.usercode.bytecode import nested_code
 from libra.usercode.digest import code_of
+from libra.workloads.mix import SOURCES, MixWorkload
 
 _SUPPORTED_ACTIONS: Final = frozenset({"SubmitTurn", "SetTimer", "EvictTrajectory"})
 _OPTIONAL: Final = {
@@ -98,6 +99,23 @@ def lacks_evaluation_room(experiment: ExperimentConfig, evaluation: EvaluationCo
     config = experiment.start_ahead
     evaluates = evaluation.is_on and evaluation.interval_steps > 0
     return evaluates and config.max_environments is not None and not config.evaluation_environments
+
+
+def check_source_limits(experiment: ExperimentConfig, admission: PolicyEntry, document: Document) -> None:
+    """Raise UserError if a data source has a `max_in_flight` that one of Libra's admission policies would exceed."""
+    mix = experiment.workload
+    limited = [name for name, _, most in mix.limits if most] if isinstance(mix, MixWorkload) else []
+    if not limited or not admission.policy.__module__.startswith(_LIBRAS_POLICIES):
+        return
+    names = set(_names_in_libra(admission.policy))
+    if "StartTrajectory" in names and "max_in_flight" not in names:
+        key = f"{SOURCES}.{limited[0]}.max_in_flight"
+        raise UserError(
+            f"would not hold, because {admission.policy.__name__} starts whole rounds regardless of their sources",
+            place=origin_at(document, key),
+            key=key,
+            fix="remove it, or choose another admission policy",
+        )
 
 
 def check_admission(experiment: ExperimentConfig, admission: PolicyEntry, document: Document) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from libra.config.document import apply_overrides
-from libra.config.reading.tree import Document, KeyPath, Tree
+from libra.config.reading.tree import Document, KeyPath, Tree, dotted
 from libra.config.unchecked import origin_at, policy_fields, value_at
 from libra.core.errors import UserError
 from libra.policies.registry import BUILT_IN, ROUTER_ALIASES, PolicyEntry, Role
@@ -67,6 +67,20 @@ def with_full_policy_names(document: Document) -> Document:
         key = f"{section_key(role)}.{kind_key(role)}"
         document.replace(key, kind, origin_at(document, key))
     return document
+
+
+def drop_replaced_settings(document: Document) -> None:
+    """Remove the settings that a base file gave to a policy, if a later file names another policy that lacks them."""
+    for role, section in SECTIONS.items():
+        kind = f"{section_key(role)}.{kind_key(role)}"
+        for path, origin in document.for_other_kinds:
+            if path[:-1] != section or str(document.origin(path)) != origin:
+                continue
+            is_implied = (
+                path[-1] == "load_balance_strategy" and str(value_at(document, kind)) in ROUTER_ALIASES
+            )
+            if is_implied or path[-1] not in policy_fields(document, role, kind):
+                document.remove(dotted(path))
 
 
 def _expand_router_alias(document: Document) -> None:
