@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable, Iterator
 
-from executor.runtime.changes import _EVALUATION_KEYS, _TRAINING_KEYS
-from executor.storage.run_folder import CHANGEABLE
-from libra.job.findings.key_effects import UNPRICED
+from executor.storage.run_folder import changeable_keys
+from libra.core.settings import NEW_CURVE, WARNS, NotSimulated
+from libra.job.declared_keys import keys_marked, marks_of_type
 from libra.job.loading.aliases import ALIASES, MIRRORED
 from tools.config_tables import listed, table
 
@@ -23,8 +23,9 @@ def resume_keys() -> Iterator[str]:
     """Yield the keys that may change at a resume, by what a change leads to."""
     # A mirrored key is also stored under its other spelling, where it may not change.
     fixed = set(MIRRORED.values())
-    permitted = set(CHANGEABLE) - ALIASES.keys() - fixed
-    warned = {*_TRAINING_KEYS, *_EVALUATION_KEYS}
+    aliases = tuple(f"{alias}." for alias in ALIASES)
+    permitted = {key for key in changeable_keys() if not f"{key}.".startswith(aliases)} - fixed
+    warned = {*keys_marked(WARNS), *keys_marked(NEW_CURVE)}
     in_trainer = sorted(key.removeprefix("trainer.") for key in fixed if key.startswith("trainer."))
     yield "These keys may change. A block, such as `slurm`, stands for all its keys that this section does not name."
     yield f"Under `trainer`, these may not change: {listed(in_trainer)}."
@@ -37,4 +38,4 @@ def resume_keys() -> Iterator[str]:
 
 def unpriced_keys() -> Iterator[str]:
     """Yield the keys that change a real run's speed and that a simulation leaves out."""
-    yield from _by_block(UNPRICED)
+    yield from _by_block(marks_of_type(NotSimulated))

@@ -40,6 +40,8 @@ from executor.tasks.rewards.weighted_rewards import rewards_of
 from executor.trainer.checkpoint_metadata import MODEL_FILES
 from executor.trainer.models.shape import TOKENIZER_PREFIXES, base_digest, small_files
 from libra.core.errors import ANOTHER_OUT, UserError
+from libra.core.settings import NEW_CURVE, WARNS
+from libra.job.declared_keys import keys_marked
 from libra.job.resolved import hash_tree
 from libra.migrations.hashes import differs, to_store
 from libra.migrations.run_folder import EARLIER_CONFIG, sampling_of, stored_policies
@@ -52,23 +54,8 @@ from libra.workloads.table import AGENT_COLUMNS
 
 _ENVIRONMENT: Final = "workload.environment."
 _EVALUATION: Final = "executor.evaluation."
-_EPISODE_KEYS: Final = (
-    *(f"executor.{key}" for key in ("limit_reward", "tool_timeout_s", "score_timeout_s")),
-    *(f"heterogeneous_rollout.engine.{key}" for key in ("quantization", "kv_cache_dtype")),
-    *(_ENVIRONMENT + key for key in ("reward_on_error", "reward_timeout_s", "timeout_s", "max_body_bytes")),
-    *(_ENVIRONMENT + key for key in ("interpreter_path", "anthropic_variables")),
-)
-"""Config keys that may change on resume, but affect an episode's reward or whether it counts."""
-_TRAINING_KEYS: Final = (*_EPISODE_KEYS, "trainer.lora.dropout", "executor.engines.extra_args")
 _TASK_KEYS: Final = (f"{_EVALUATION}data_path", f"{_EVALUATION}max_tasks")
 """Config keys that are compared only if the evaluation tasks themselves were not recorded."""
-_EVALUATION_KEYS: Final = (
-    *_EPISODE_KEYS,
-    *(
-        _EVALUATION + key
-        for key in ("n_samples", "temperature", "top_p", "max_new_tokens", "seed", "environment")
-    ),
-)
 _DECAY: Final = "executor.trainer.optimizer.lr_decay_steps"
 _STEP_KEYS: Final = ("total_steps", _DECAY)
 _WEIGHTS: Final = "weights"
@@ -222,7 +209,7 @@ def _inputs(plan: RunPlan, entry: EnvironmentEntry | None, model: Path) -> _Inpu
 
 
 def _task_inputs(plan: RunPlan, entry: EnvironmentEntry | None) -> dict[str, Any]:
-    training = _settings(plan.resolved.tree(), entry, _TRAINING_KEYS)
+    training = _settings(plan.resolved.tree(), entry, keys_marked(WARNS))
     if plan.parts:
         return training | _by_source(plan, lambda own: _task_inputs(own, _entry(own)))
     training[_DETAILS] = _task_details(plan.environment, plan.environment.tasks)
@@ -240,7 +227,7 @@ def _evaluation(plan: RunPlan, entry: EnvironmentEntry | None, model: _Values) -
     held_out = plan.splits.held_out
     assert held_out is not None
     environment, rewards = held_out.environment, rewards_of(held_out.environment)
-    found = _settings(plan.resolved.tree(), entry, (*_TASK_KEYS, *_EVALUATION_KEYS))
+    found = _settings(plan.resolved.tree(), entry, (*_TASK_KEYS, *keys_marked(NEW_CURVE)))
     found["the evaluation's tasks"] = hash_tree(
         [fingerprint(held_out.tasks), _task_details(environment, held_out.tasks)]
     )
@@ -288,13 +275,13 @@ def _inputs_before(known: _Values, entry: EnvironmentEntry | None, checkpoint: P
         return _Inputs({}, {}, {})
     config = _earlier_config(known)
     model = model_files(checkpoint / "trainer" / MODEL_FILES) if checkpoint else {}
-    return _Inputs(model, _settings(config, entry, _TRAINING_KEYS), _settings(config, entry, _STEP_KEYS))
+    return _Inputs(model, _settings(config, entry, keys_marked(WARNS)), _settings(config, entry, _STEP_KEYS))
 
 
 def _curves_before(known: _Values, entry: EnvironmentEntry | None, root: Path) -> list[dict[str, Any]]:
     if known.get("curves") or not read_curve(root / EVAL_FILE):
         return known.get("curves") or []
-    curve = _settings(_earlier_config(known), entry, (*_TASK_KEYS, *_EVALUATION_KEYS))
+    curve = _settings(_earlier_config(known), entry, (*_TASK_KEYS, *keys_marked(NEW_CURVE)))
     return [curve | {f"the reward {label}": each for label, each in (known.get("rewards") or {}).items()}]
 
 

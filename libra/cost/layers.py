@@ -8,9 +8,10 @@ vLLM 0.32 (`kv_cache_interface.py` and `mamba_utils.py`), without page padding.
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import Final, Literal, NamedTuple
+from typing import Annotated, Final, Literal, NamedTuple
 
 from libra.core.ranges import within
+from libra.core.settings import WARNS
 
 MAX_RANK: Final = 512
 """The largest LoRA rank that vLLM supports."""
@@ -320,7 +321,7 @@ class LoraConfig:
     `rank`, `alpha` and `target_modules`, and the base model with this adapter is the reference policy. It is
     set automatically if `model_path` contains an adapter.
     """
-    dropout: float = 0.0
+    dropout: Annotated[float, WARNS] = 0.0
     """The dropout probability for each adapter's inputs, applied only while computing gradients."""
 
     def __post_init__(self) -> None:

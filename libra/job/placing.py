@@ -22,12 +22,14 @@ from libra.core.asynchrony import describe_limits
 from libra.core.errors import TP, Key, Location, Subject, UserError
 from libra.core.findings import Finding
 from libra.core.layouts import gpus_of, instances_of
+from libra.core.settings import FOR_SPEED
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.layers import LoraConfig
 from libra.cost.memory_plan import with_offloaded_optimizer
 from libra.cost.training.layout_search import choose_layout
 from libra.cost.training.memory import AUTO_MEMORY_SHARE
 from libra.job.choices import PLANNED
+from libra.job.declared_keys import keys_marked
 from libra.job.deriving.assembly import assemble, configs_of
 from libra.job.deriving.asynchrony import batches_ahead
 from libra.job.deriving.context import CONTEXT, NEW_TOKENS
@@ -181,9 +183,9 @@ def cache_blocks(experiment: ExperimentConfig) -> int | None:
 
 
 def has_room_for(spec: Spec, context_tokens: int) -> bool:
-    """Return whether this context length fits in GPU memory under any placement, not only the configured one."""
+    """Return whether this context length fits in GPU memory under any placement and any settings for speed."""
     spec = spec.copy()
-    spec.unset(*PLACEMENT_KEYS, "colocated_engines", "stream_training", "trainer.train_dp_size")
+    spec.unset(*PLACEMENT_KEYS, "colocated_engines", "stream_training", *keys_marked(FOR_SPEED))
     spec.experiment.global_resource_planner = type(spec.experiment.global_resource_planner)()
     spec.experiment.policies.planning = {}
     spec.experiment.heterogeneous_rollout.max_model_len = context_tokens

@@ -41,6 +41,7 @@ from libra.config.unchecked import origin_at
 from libra.config.validate import PRIVATE_BLOCKS, construct, nearest_hint, validate
 from libra.core.errors import UserError, all_of
 from libra.core.ranges import at_least
+from libra.core.settings import without_marks
 from libra.cost.config import CostConfig
 from libra.cost.layers import LoraConfig
 from libra.cost.serving.sources import RolloutCostConfig
@@ -76,7 +77,8 @@ class Section[C]:
 
     def __init_subclass__(cls, wider: Mapping[str, Any] = {}) -> None:
         (cls._config,) = get_args(cast(Any, cls).__orig_bases__[0])
-        declared, types = cls.__annotations__, get_type_hints(cls._config, include_extras=True)
+        declared, hints = cls.__annotations__, get_type_hints(cls._config, include_extras=True)
+        types = {name: without_marks(kind) for name, kind in hints.items()}
         cls._never_null = {name for name in declared if type(None) not in get_args(types[name])}
         cls.__annotations__ = {}
         for name in (each.name for each in dataclasses.fields(cls._config)):

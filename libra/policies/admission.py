@@ -15,7 +15,7 @@
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol, cast
+from typing import Annotated, Any, Literal, Protocol, cast
 
 import numpy as np
 
@@ -24,6 +24,7 @@ from libra.core.actions import Action, FetchPrompts, StartTrajectory
 from libra.core.asynchrony import batches_ahead, groups_ahead
 from libra.core.ids import GroupId, Place, Supply, TrajectoryId
 from libra.core.ranges import at_least
+from libra.core.settings import MAY_CHANGE
 from libra.core.views import ClusterView, TrajectoryView
 
 
@@ -183,11 +184,11 @@ class AdmissionConfig:
     """The settings of the default admission policy, `concurrency_and_staleness`."""
 
     kind: Literal["concurrency_and_staleness"] = "concurrency_and_staleness"
-    prefetch_trajectories: int = 64
+    prefetch_trajectories: Annotated[int, MAY_CHANGE] = 64
     """Fetch more prompts when fewer trajectories than this are waiting to start. With a mix, the default is
     `n_samples`.
     """
-    beyond_last_step: bool = False
+    beyond_last_step: Annotated[bool, MAY_CHANGE] = False
     """Whether to keep starting groups that no remaining step can train on, so that the last steps of a run have
     the load of a longer one.
     """

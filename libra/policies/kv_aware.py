@@ -12,13 +12,14 @@ which the engine's own scheduler handles.
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import numpy as np
 
 from libra.core import events as ev
 from libra.core.actions import Action
 from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
+from libra.core.settings import MAY_CHANGE
 from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.admission import Admission, AdmissionConfig
 from libra.policies.base import Policy
@@ -35,7 +36,7 @@ class KvAwareConfig(AdmissionConfig):
     """The settings of the `kv_aware` admission policy."""
 
     kind: Literal["kv_aware"] = "kv_aware"  # pyright: ignore[reportIncompatibleVariableOverride]
-    kv_budget_fraction: float = 1.0
+    kv_budget_fraction: Annotated[float, MAY_CHANGE] = 1.0
     """The fraction of a replica's KV cache that its trajectories' contexts may fill. Values above 1
     overcommit the cache.
     """

@@ -15,7 +15,7 @@ later. That part is in `libra.methods.rollpacker`.
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from math import ceil
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import numpy as np
 
@@ -23,6 +23,7 @@ from libra.core import events as ev
 from libra.core.actions import AbortTurn, Action, DropTrajectory, SetTimer
 from libra.core.asynchrony import batches_ahead
 from libra.core.ids import DropReason, GroupId, Place, PromptId, Supply, TrajectoryId
+from libra.core.settings import MAY_CHANGE
 from libra.core.views import ClusterView, GroupView, TrajectoryView
 from libra.policies.admission import Admission, AdmissionConfig, Intake, check_intake, opens_no_gate
 from libra.policies.prediction.history import CompletedTrajectory
@@ -44,7 +45,7 @@ class OverProvisionConfig:
     """The number of groups to start for each group that a train step needs."""
     surplus: Literal["carry", "drop"] = "carry"
     """Whether to `carry` surplus groups over into later train steps or `drop` them."""
-    prefetch_trajectories: int = 64
+    prefetch_trajectories: Annotated[int, MAY_CHANGE] = 64
     """Fetch more prompts when fewer trajectories than this are waiting to start."""
     training: bool = True
     batch_size: int = 32
@@ -229,7 +230,7 @@ class TailBatchingConfig:
     kind: Literal["tail_batching"] = "tail_batching"
     tail_quantile: float = 0.8
     """Defer prompts whose mean output length is above this quantile of all trajectory lengths."""
-    prefetch_trajectories: int = 64
+    prefetch_trajectories: Annotated[int, MAY_CHANGE] = 64
     """Fetch more prompts when fewer trajectories than this are waiting to start, not counting deferred prompts."""
     training: bool = True
     batch_size: int = 32

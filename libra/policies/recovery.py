@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import numpy as np
 
@@ -22,6 +22,7 @@ from libra.core.actions import (
 from libra.core.bookkeeping.ranks import node_shares
 from libra.core.ids import LIVE_PLACES, SAMPLED_AGAIN, DropReason, FailureKind, Place, ReplicaId, TrajectoryId
 from libra.core.ranges import at_least, not_negative, within
+from libra.core.settings import MAY_CHANGE
 from libra.core.state import GONE
 from libra.core.views import ClusterView, ReplicaView, TrajectoryView
 
@@ -89,20 +90,20 @@ class RecoveryConfig:
     kind: Literal["give_up_or_restart"] = "give_up_or_restart"
     max_turn_failures: int = 3
     """The number of consecutive failed turns after which a trajectory is dropped. Aborted turns do not count."""
-    restart_delay_s: float = 5.0
+    restart_delay_s: Annotated[float, MAY_CHANGE] = 5.0
     """The delay before each restart of a replica."""
-    max_restarts: int = 3
+    max_restarts: Annotated[int, MAY_CHANGE] = 3
     """The maximum number of restarts of each replica in a run."""
     batch_collection_timeout_s: float = 0.0
     """How long to wait for the next batch after a train step before retrying the turns in flight. 0 waits forever."""
     batch_collection_max_retries: int = 2
     """The number of consecutive batch timeout retries after which unfinished groups are sampled again."""
     training: bool = True
-    max_failure_rate: float = 0.25
+    max_failure_rate: Annotated[float, MAY_CHANGE] = 0.25
     """Stop the run if the environment or reward failed in more than this fraction of the last
     `failure_window` episodes.
     """
-    failure_window: int = 200
+    failure_window: Annotated[int, MAY_CHANGE] = 200
     """The number of most recent episodes over which `max_failure_rate` is measured."""
 
     def __post_init__(self) -> None:

@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from libra.core.errors import Key, UserError, changed
+from libra.core.settings import MAY_CHANGE
 from libra.workloads.job_load import EpisodeSlots, EvaluationLoad
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.shaping.limits import EpisodeLimits
@@ -45,21 +46,22 @@ class EnvironmentWorkload:
     """The environment's settings and its `kind`: a built-in name, `file.py:Class` or `package.module:Class`."""
     max_prompts: int = 0
     """Maximum prompts in the run; 0 means no limit."""
-    simulated: (
-        Annotated[PresetWorkload | TurnTableWorkload | RunWorkload, Field(discriminator="kind")] | None
-    ) = None
+    simulated: Annotated[
+        Annotated[PresetWorkload | TurnTableWorkload | RunWorkload, Field(discriminator="kind")] | None,
+        MAY_CHANGE,
+    ] = None
     """The workload that the simulator uses instead of the environment, of kind `preset`, `turns` or `run`."""
     shuffle: bool = True
     """Whether to reshuffle the tasks in each epoch; false keeps the dataset's order."""
-    limits: EpisodeLimits | None = None
+    limits: Annotated[EpisodeLimits | None, MAY_CHANGE] = None
     """The turn and token limits for simulated trajectories. If the job has an `executor` block, Libra copies
     the real limits here.
     """
-    slots: EpisodeSlots | None = None
+    slots: Annotated[EpisodeSlots | None, MAY_CHANGE] = None
     """The [concurrency limits](waits.md) for tool calls and rewards. Libra derives them from a built-in
     task's settings. For a custom environment or agent, set them here.
     """
-    evaluation: EvaluationLoad | None = None
+    evaluation: Annotated[EvaluationLoad | None, MAY_CHANGE] = None
     """The evaluations to simulate. Libra derives them from `executor.evaluation` and the held-out data."""
 
     def __post_init__(self) -> None:

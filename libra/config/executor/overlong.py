@@ -7,10 +7,11 @@ unmodified task reward.
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Annotated, Protocol
 
 from libra.core.ids import SAMPLED_AGAIN, SHORT_TURN_TOKENS, Ending
 from libra.core.ranges import within
+from libra.core.settings import MODELLED, NO_EFFECT
 
 
 class Tokens(Protocol):
@@ -54,17 +55,17 @@ class Episode(Protocol):
 class OverlongConfig:
     """How training treats responses that approach or reach the token limit."""
 
-    mask: bool = False
+    mask: Annotated[bool, NO_EFFECT] = False
     """Exclude a sequence from the loss if its last turn was truncated or its context ran out. Its reward
     still counts toward its group's mean.
     """
-    penalty: float = 0.0
+    penalty: Annotated[float, MODELLED] = 0.0
     """The amount subtracted from a trajectory's reward if any turn reaches its token limit. Text generated
     after the turn's tool call or answer counts toward the limit. 0 disables the penalty.
     """
-    buffer_fraction: float = 0.2
+    buffer_fraction: Annotated[float, NO_EFFECT] = 0.2
     """The final fraction of a turn's token limit, over which the penalty grows linearly from 0."""
-    mask_endings: tuple[str, ...] = ()
+    mask_endings: Annotated[tuple[str, ...], NO_EFFECT] = ()
     """Exclude episodes from the loss if they ended for one of these reasons, such as `[turns, context]`.
     Their rewards still count toward their groups' means, except with `no_verdict`.
     """

@@ -6,10 +6,11 @@ Its layout and memory settings are copies of the experiment's top-level `trainer
 import dataclasses
 import math
 from dataclasses import dataclass, field
-from typing import Final, Literal, Self
+from typing import Annotated, Final, Literal, Self
 
 from libra.core.errors import UserError
 from libra.core.ranges import at_least, not_negative, positive, within
+from libra.core.settings import FOR_SPEED, MAY_CHANGE, MODELLED, NO_EFFECT, NotSimulated
 from libra.cost.training.layout import Recompute, TrainerKeys
 from libra.cost.training.layout_search import TrainerOptimizerConfig
 
@@ -21,31 +22,31 @@ class OptimizerConfig(TrainerOptimizerConfig):
     The keys of `trainer.optimizer` are also accepted here as aliases.
     """
 
-    lr: float = 1e-6
+    lr: Annotated[float, NO_EFFECT] = 1e-6
     """Learning rate at the end of the warm-up."""
-    beta1: float = 0.9
+    beta1: Annotated[float, NO_EFFECT] = 0.9
     """Decay rate of Adam's first moment."""
-    beta2: float = 0.95
+    beta2: Annotated[float, NO_EFFECT] = 0.95
     """Decay rate of Adam's second moment."""
-    eps: float = 1e-8
+    eps: Annotated[float, NO_EFFECT] = 1e-8
     """Constant added to Adam's denominator."""
-    weight_decay: float = 0.0
+    weight_decay: Annotated[float, NO_EFFECT] = 0.0
     """Weight decay per step, as a multiple of the learning rate."""
-    clip_grad: float = 1.0
+    clip_grad: Annotated[float, NO_EFFECT] = 1.0
     """Largest global gradient norm, 0 for no clipping."""
-    optimizer_cpu_offload: bool | None = None
+    optimizer_cpu_offload: Annotated[bool | None, MODELLED] = None
     """Alias of `trainer.optimizer.optimizer_cpu_offload`, whose default applies."""
-    optimizer_offload_fraction: float = 0.0
+    optimizer_offload_fraction: Annotated[float, MODELLED] = 0.0
     """Alias of `trainer.optimizer.optimizer_offload_fraction`, whose default applies."""
-    use_distributed_optimizer: bool = False
+    use_distributed_optimizer: Annotated[bool, MODELLED] = False
     """Alias of `trainer.optimizer.use_distributed_optimizer`, whose default applies."""
-    lr_warmup_steps: int = 0
+    lr_warmup_steps: Annotated[int, NO_EFFECT] = 0
     """Number of linear warm-up steps, during which step n uses lr x n / lr_warmup_steps; 0 disables warm-up."""
-    lr_schedule: Literal["constant", "linear", "cosine"] = "constant"
+    lr_schedule: Annotated[Literal["constant", "linear", "cosine"], NO_EFFECT] = "constant"
     """How the learning rate falls from `lr` to `min_lr` after the warm-up."""
-    lr_decay_steps: int = 0
+    lr_decay_steps: Annotated[int, MAY_CHANGE, NO_EFFECT] = 0
     """Number of steps, including warm-up, until the learning rate reaches `min_lr`; 0 means the whole run."""
-    min_lr: float = 0.0
+    min_lr: Annotated[float, NO_EFFECT] = 0.0
     """Learning rate at the end of the schedule."""
 
     def __post_init__(self) -> None:
@@ -90,43 +91,43 @@ class OptimizerConfig(TrainerOptimizerConfig):
 class GrpoConfig:
     """Settings of the GRPO loss and the number of optimizer steps per batch."""
 
-    clip: float = 0.2
+    clip: Annotated[float, NO_EFFECT] = 0.2
     """The probability ratio is clipped from below at 1 - clip."""
-    clip_high: float | None = None
+    clip_high: Annotated[float | None, NO_EFFECT] = None
     """The probability ratio is clipped from above at 1 + clip_high; null uses `clip`."""
-    kl_coef: float = 0.0
+    kl_coef: Annotated[float, MODELLED] = 0.0
     """Weight of the k3 estimate of KL(policy || initial weights). With 0, no reference model is loaded."""
-    loss_aggregation: Literal["token_mean", "sequence_mean"] = "sequence_mean"
+    loss_aggregation: Annotated[Literal["token_mean", "sequence_mean"], NO_EFFECT] = "sequence_mean"
     """Average the loss over all tokens, or within each trajectory and then over trajectories."""
-    recompute_logprobs: bool = True
+    recompute_logprobs: Annotated[bool, MODELLED] = True
     """Take old log-probs from the trainer's own forward pass (ratio 1) and weight each token by the trainer-to-engine
     probability ratio; false uses the engine's log-probs."""
-    importance_cap: float | None = 2.0
+    importance_cap: Annotated[float | None, NO_EFFECT] = 2.0
     """Upper limit of the trainer-to-engine importance weight; null disables the weighting."""
-    max_empty_batches: int | None = None
+    max_empty_batches: Annotated[int | None, MAY_CHANGE, NO_EFFECT] = None
     """End the run, with a checkpoint, after this many consecutive batches in which every group has equal
     rewards or every trajectory is masked. Null means five batches and at least 500 groups, and more if signals have
     been rare. If the task is solved, the run also writes its final model.
     """
-    normalize_advantage_std: bool = True
+    normalize_advantage_std: Annotated[bool, NO_EFFECT] = True
     """Divide a group's advantages by the standard deviation of its rewards."""
-    mini_batches: int = 1
+    mini_batches: Annotated[int, MODELLED] = 1
     """Optimizer steps per batch, each on different groups. `clip` takes effect from the second step."""
-    advantage: str = "grpo"
+    advantage: Annotated[str, NO_EFFECT] = "grpo"
     """The advantage estimator: `grpo`, `dr_grpo`, `rloo`, `reinforce_pp`, or your own as `file.py:function` or
     `package.module:function`."""
-    loss: str = "clipped"
+    loss: Annotated[str, NO_EFFECT] = "clipped"
     """The policy loss: `clipped`, `gspo`, `cispo`, or your own. `gspo` and `cispo` have
     their own default clip range."""
-    convention: Literal["libra", "trl"] = "libra"
+    convention: Annotated[Literal["libra", "trl"], NO_EFFECT] = "libra"
     """Whose conventions gradients and updates follow. With `trl`, GRPO divides by the sample standard
     deviation plus 1e-4, and groups with equal rewards count in the mean and the KL term. A zero gradient
     still triggers an optimizer step, and the learning rate schedule counts optimizer steps and warms up from
     0.
     """
-    kl_importance_weight: bool = False
+    kl_importance_weight: Annotated[bool, NO_EFFECT] = False
     """Multiply the KL term by the probability ratio, which makes its gradient that of the reverse KL."""
-    fixed_length_tokens: int = 0
+    fixed_length_tokens: Annotated[int, NO_EFFECT] = 0
     """With `sequence_mean`, divide a trajectory's loss by this constant instead of its length, as Dr. GRPO
     does; 0 disables this.
     """
@@ -162,39 +163,39 @@ class TrainerConfig(TrainerKeys):
     The keys of the top-level `trainer` section are also accepted here as aliases.
     """
 
-    train_tp_size: int = 1
+    train_tp_size: Annotated[int, MODELLED] = 1
     """Alias of `trainer.train_tp_size`, whose default applies."""
-    train_pp_size: int = 1
+    train_pp_size: Annotated[int, MODELLED] = 1
     """Alias of `trainer.train_pp_size`, whose default applies."""
-    micro_batch_size: int = 1
+    micro_batch_size: Annotated[int, MAY_CHANGE, MODELLED, FOR_SPEED] = 1
     """Micro-batch size in full-length sequences. If given, it sets `trainer.micro_batch_tokens` to this value
     times `max_model_len`.
     """
-    dtype: Literal["float32", "bfloat16"] = "bfloat16"
+    dtype: Annotated[Literal["float32", "bfloat16"], MODELLED] = "bfloat16"
     """Alias of `trainer.dtype`."""
-    max_seq_length_tokens: int = 4096
+    max_seq_length_tokens: Annotated[int, MAY_CHANGE, MODELLED] = 4096
     """Longest trajectory that the trainer accepts, including the prompt. In an experiment, the default is
     `max_model_len`.
     """
     optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
     grpo: GrpoConfig = field(default_factory=GrpoConfig)
-    seed: int = 0
+    seed: Annotated[int, MAY_CHANGE, NO_EFFECT] = 0
     """The trainer's random seed. In an experiment, it follows the top-level `seed`."""
-    recompute: Recompute = "full"
+    recompute: Annotated[Recompute, MODELLED] = "full"
     """Alias of `trainer.recompute`."""
-    train_ep_size: int = 1
+    train_ep_size: Annotated[int, MODELLED] = 1
     """Alias of `trainer.train_ep_size`, whose default applies."""
-    train_etp_size: int = 1
+    train_etp_size: Annotated[int, MODELLED] = 1
     """Alias of `trainer.expert_tensor_parallel_size`."""
-    sequence_parallel: bool = False
+    sequence_parallel: Annotated[bool, MODELLED] = False
     """Alias of `trainer.sequence_parallel`, whose default applies."""
-    routing_replay: bool = False
+    routing_replay: Annotated[bool, NotSimulated(False)] = False
     """When training a MoE model, send each token to the experts that the engine used for it, instead of
     routing it again.
     """
-    trust_remote_code: bool = False
+    trust_remote_code: Annotated[bool, NO_EFFECT] = False
     """Let the FSDP backend and the engines run the Python files in the model's folder."""
-    custom_kernels: bool = True
+    custom_kernels: Annotated[bool, MAY_CHANGE, NotSimulated(True)] = True
     """Let the Megatron backend use Libra's own bfloat16 GPU kernels, each after a test at trainer startup. If
     false, only PyTorch's kernels are used.
     """

@@ -4,10 +4,11 @@ import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
 from libra.config.tasks.parts import SandboxConfig
 from libra.core.ranges import at_least, not_negative, positive, within
+from libra.core.settings import IN_WORKLOAD, MAY_CHANGE, MODELLED, NotSimulated
 
 FOLDERS: Final = "{folders}"
 _VARIABLE: Final = re.compile(r"[A-Za-z_*][\w*]*", re.ASCII)
@@ -36,21 +37,21 @@ class ContainerCommands:
     `folders`.
     """
 
-    start: tuple[str, ...] = ()
+    start: Annotated[tuple[str, ...], IN_WORKLOAD] = ()
     """The command that starts the container and returns once it is running."""
-    call: tuple[str, ...] = ()
+    call: Annotated[tuple[str, ...], IN_WORKLOAD] = ()
     """The command prefix that runs a command in the container."""
-    end: tuple[str, ...] = ()
+    end: Annotated[tuple[str, ...], IN_WORKLOAD] = ()
     """Command that removes the container."""
-    probe: tuple[str, ...] = ()
+    probe: Annotated[tuple[str, ...], IN_WORKLOAD] = ()
     """Command that fails if the runtime is unusable."""
-    fetch: tuple[str, ...] = ()
+    fetch: Annotated[tuple[str, ...], IN_WORKLOAD] = ()
     """The command that downloads `{image}` before its first use. With a custom `start`, there is no default."""
-    variables: tuple[str, ...] = ()
+    variables: Annotated[tuple[str, ...], MAY_CHANGE, IN_WORKLOAD] = ()
     """The environment variables to pass through, by name or `*` pattern. Variables that configure the
     container runtime reach only the runtime; all others also reach the agent.
     """
-    folders: tuple[str, ...] = ()
+    folders: Annotated[tuple[str, ...], MAY_CHANGE, IN_WORKLOAD] = ()
     """The host folders to mount in every container, as `/host[:/inside][:rw]`. They are read-only without `rw`."""
 
     def __post_init__(self) -> None:
@@ -82,70 +83,70 @@ def folders_of(commands: ContainerCommands) -> list[Folder]:
 class R2EGymConfig:
     """Repository repair with hidden tests."""
 
-    data_path: str = ""
+    data_path: Annotated[str, IN_WORKLOAD] = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
-    skip_bad_rows: bool = False
+    skip_bad_rows: Annotated[bool, IN_WORKLOAD] = False
     """Skip unusable rows instead of rejecting the dataset."""
-    made: TinyKind = "programs"
+    made: Annotated[TinyKind, IN_WORKLOAD] = "programs"
     """Kind of synthetic task: `programs` with a bug, or `digits` to correct."""
-    num_tasks: int = 10
+    num_tasks: Annotated[int, IN_WORKLOAD] = 10
     """Number of synthetic tasks to generate."""
-    task_seed: int = 0
+    task_seed: Annotated[int, IN_WORKLOAD] = 0
     """Seed for generating synthetic tasks."""
-    backend: Literal["local", "apptainer", "docker"] = "local"
+    backend: Annotated[Literal["local", "apptainer", "docker"], IN_WORKLOAD] = "local"
     """Where commands run; `docker` and `apptainer` use the image specified in each row."""
     container: ContainerCommands = field(default_factory=ContainerCommands)
-    max_turns: int = 40
+    max_turns: Annotated[int, MODELLED] = 40
     """Maximum turns, after which the repository is graded."""
-    max_prompt_tokens: int = 0
+    max_prompt_tokens: Annotated[int, MODELLED] = 0
     """End and grade an episode whose next prompt is longer than this; 0 means no limit."""
-    stop_reward: float = 0.0
+    stop_reward: Annotated[float, NotSimulated(0)] = 0.0
     """If positive, run the hidden tests after each `test` call, and end the episode once the reward reaches
     this value. It excludes writable `container.folders`, through which an agent could read the tests.
     """
-    partial_credit: bool = False
+    partial_credit: Annotated[bool, IN_WORKLOAD] = False
     """Reward the fraction of hidden tests with the expected outcome; false requires all."""
-    tool_time_limit_s: float = 1800.0
+    tool_time_limit_s: Annotated[float, NotSimulated()] = 1800.0
     """Total time limit for an episode's tool calls, excluding time spent waiting for a free slot."""
-    tests_time_limit_s: float = 300.0
+    tests_time_limit_s: Annotated[float, NotSimulated()] = 300.0
     """Time limit of the hidden tests."""
-    bare_command: str = ""
+    bare_command: Annotated[str, IN_WORKLOAD] = ""
     """Shell command to run for a turn without a tool call, with {text} replaced by the turn's text; if empty,
     such a turn submits.
     """
-    max_turn_tokens: int = 0
+    max_turn_tokens: Annotated[int, MODELLED] = 0
     """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
-    allowed_characters: str = ""
+    allowed_characters: Annotated[str, IN_WORKLOAD] = ""
     """Sample only tokens made of these characters; empty allows all."""
-    chat: bool = True
+    chat: Annotated[bool, IN_WORKLOAD] = True
     """Apply the model's chat template; false sends plain text."""
     sandbox: SandboxConfig = field(
         default_factory=lambda: SandboxConfig(
             time_limit_s=90.0, memory_limit_bytes=1 << 32, max_processes=256, max_concurrent=0
         )
     )
-    images_path: str = ""
+    images_path: Annotated[str, MAY_CHANGE, IN_WORKLOAD] = ""
     """A folder with a SIF file or an unpacked image for each image in the dataset, so that Apptainer needs no
     registry. `python -m executor images` populates it.
     """
-    skip_unsolvable: bool | None = None
+    skip_unsolvable: Annotated[bool | None, IN_WORKLOAD] = None
     """Skip rows whose reference fix did not earn a reward of 1 when `images_path` was populated. Null
     means true if there is an `images_path`.
     """
-    all_nodes: bool = False
+    all_nodes: Annotated[bool, MAY_CHANGE, MODELLED] = False
     """Spread the episodes' commands over all nodes of the job."""
-    slots_per_node: int = 0
+    slots_per_node: Annotated[int, MAY_CHANGE, MODELLED] = 0
     """With `all_nodes`, the maximum concurrent commands per node; 0 means three quarters of the job's cores
     on that node.
     """
-    tools: Literal["libra", "r2e_gym"] = "libra"
+    tools: Annotated[Literal["libra", "r2e_gym"], IN_WORKLOAD] = "libra"
     """`libra` offers `shell`, `edit`, `test` and `submit`. `r2e_gym` offers `file_editor`, `search`, `execute_bash`
     and `finish`, for models that were trained with those."""
-    system_prompt: str = ""
+    system_prompt: Annotated[str, IN_WORKLOAD] = ""
     """A system prompt that replaces Libra's short default."""
-    user_prompt: str = ISSUE
+    user_prompt: Annotated[str, IN_WORKLOAD] = ISSUE
     """The first user message, with `{issue}` replaced by the task description."""
-    describe_tools: bool = True
+    describe_tools: Annotated[bool, IN_WORKLOAD] = True
     """Add the tools' definitions to the prompt; switch it off if `system_prompt` describes them."""
 
     def __post_init__(self) -> None:
@@ -181,34 +182,34 @@ class R2EGymConfig:
 class CodeAgentConfig:
     """Programming tasks with hidden test cases."""
 
-    data_path: str = ""
+    data_path: Annotated[str, IN_WORKLOAD] = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
-    skip_bad_rows: bool = False
+    skip_bad_rows: Annotated[bool, IN_WORKLOAD] = False
     """Skip unusable rows instead of rejecting the dataset."""
-    made: MadeKind = "functions"
+    made: Annotated[MadeKind, IN_WORKLOAD] = "functions"
     """Kind of synthetic task: write short `functions`, or fill in missing `characters`."""
-    num_tasks: int = 10
+    num_tasks: Annotated[int, IN_WORKLOAD] = 10
     """Number of synthetic tasks to generate."""
-    task_seed: int = 0
+    task_seed: Annotated[int, IN_WORKLOAD] = 0
     """Seed for generating synthetic tasks."""
-    max_turns: int = 5
+    max_turns: Annotated[int, MODELLED] = 5
     """Maximum turns, after which the last submitted program is graded."""
-    complete_starter: bool = False
+    complete_starter: Annotated[bool, IN_WORKLOAD] = False
     """Treat text outside a tool call or code block as a continuation of the starter code."""
-    partial_credit: bool = False
+    partial_credit: Annotated[bool, IN_WORKLOAD] = False
     """Reward the fraction of hidden test cases that pass; false requires all to pass."""
-    case_time_limit_s: float = 10.0
+    case_time_limit_s: Annotated[float, NotSimulated()] = 10.0
     """Time limit per test case."""
-    cases_time_limit_s: float = 120.0
+    cases_time_limit_s: Annotated[float, NotSimulated()] = 120.0
     """Time limit for all test cases together."""
-    max_turn_tokens: int = 0
+    max_turn_tokens: Annotated[int, MODELLED] = 0
     """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
-    allowed_characters: str = ""
+    allowed_characters: Annotated[str, IN_WORKLOAD] = ""
     """Sample only tokens made of these characters; empty allows all."""
-    chat: bool = True
+    chat: Annotated[bool, IN_WORKLOAD] = True
     """Apply the model's chat template; false sends plain text."""
     sandbox: SandboxConfig = field(default_factory=lambda: SandboxConfig(memory_limit_bytes=1 << 30))
-    python_packages: bool = False
+    python_packages: Annotated[bool, IN_WORKLOAD] = False
     """Let programs import installed packages, such as numpy."""
 
     def __post_init__(self) -> None:

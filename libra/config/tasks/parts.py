@@ -1,9 +1,10 @@
 """The config sections that several built-in tasks share."""
 
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from libra.core.ranges import at_least, not_negative, positive
+from libra.core.settings import IN_WORKLOAD, MAY_CHANGE, MODELLED, NO_EFFECT, NotSimulated
 
 CORE_FRACTION: Final = 0.75
 """The fraction of a node's cores for sandboxes. The rest are for its engines, trainer ranks and driver."""
@@ -13,29 +14,29 @@ CORE_FRACTION: Final = 0.75
 class SandboxConfig:
     """The limits of a model's programs and commands, and what they may reach."""
 
-    time_limit_s: float = 10.0
+    time_limit_s: Annotated[float, NotSimulated()] = 10.0
     """The wall-clock time limit, measured from the program's start."""
-    cpu_limit_s: int = 0
+    cpu_limit_s: Annotated[int, NotSimulated()] = 0
     """CPU time limit; 0 means slightly more than `time_limit_s`."""
-    memory_limit_bytes: int = 1 << 30
+    memory_limit_bytes: Annotated[int, IN_WORKLOAD] = 1 << 30
     """Address space limit of each process."""
-    output_limit_bytes: int = 16_384
+    output_limit_bytes: Annotated[int, IN_WORKLOAD] = 16_384
     """Output beyond this size is truncated, with a marker."""
-    flood_limit_bytes: int = 1 << 26
+    flood_limit_bytes: Annotated[int, IN_WORKLOAD] = 1 << 26
     """A program that writes more output than this is killed."""
-    max_processes: int = 64
+    max_processes: Annotated[int, IN_WORKLOAD] = 64
     """A program is killed if it starts more processes than this."""
-    max_concurrent: int = 8
+    max_concurrent: Annotated[int, MAY_CHANGE, MODELLED] = 8
     """The maximum number of programs running at once in the whole job. Waiting for a slot counts against no
     time limit. 0 means 8, or with `all_nodes` the total of the nodes' slots.
     """
-    network: bool = False
+    network: Annotated[bool, IN_WORKLOAD] = False
     """Allow network access."""
-    folders: tuple[str, ...] = ()
+    folders: Annotated[tuple[str, ...], MAY_CHANGE, IN_WORKLOAD] = ()
     """The folders that programs may read besides the system's and Python's, relative to the job file. The job's
     data, hidden tests and run folder stay hidden inside them.
     """
-    allow_unconfined: bool = False
+    allow_unconfined: Annotated[bool, MAY_CHANGE, NO_EFFECT] = False
     """Run a model's code even on a host that cannot confine it, or in containers that show more than the job
     names. It may then read the answers and change your files.
     """
@@ -67,21 +68,21 @@ class DialogueConfig:
     `turn_start`, `loose_calls` and `allowed_characters` help very weak models that cannot follow the format.
     """
 
-    max_turns: int = 1
+    max_turns: Annotated[int, MODELLED] = 1
     """Maximum turns per episode, including the last answer."""
-    max_turn_tokens: int = 0
+    max_turn_tokens: Annotated[int, MODELLED] = 0
     """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
-    chat: bool = True
+    chat: Annotated[bool, IN_WORKLOAD] = True
     """Apply the model's chat template; false sends plain text."""
-    instructions: bool = True
+    instructions: Annotated[bool, IN_WORKLOAD] = True
     """Add instructions on how to answer and call tools."""
-    turn_start: str = ""
+    turn_start: Annotated[str, IN_WORKLOAD] = ""
     """Prefix assumed at the start of each turn, such as `Answer: `."""
-    loose_calls: bool = False
+    loose_calls: Annotated[bool, IN_WORKLOAD] = False
     """Treat every turn but the last as a tool call."""
-    allowed_characters: str = ""
+    allowed_characters: Annotated[str, IN_WORKLOAD] = ""
     """Sample only tokens made of these characters; empty allows all."""
-    system_prompt: str = ""
+    system_prompt: Annotated[str, IN_WORKLOAD] = ""
     """Text that replaces the built-in instructions, for rows without a system message."""
 
     def __post_init__(self) -> None:
@@ -97,13 +98,13 @@ class DialogueConfig:
 class ColumnsConfig:
     """The names of the dataset's columns. A dot selects a nested column, as in `extra_info.question`."""
 
-    prompt: str = ""
+    prompt: Annotated[str, IN_WORKLOAD] = ""
     """Column with the text or chat messages; empty tries the usual names."""
-    answer: str = ""
+    answer: Annotated[str, IN_WORKLOAD] = ""
     """Column with the reference answer; empty tries the usual names."""
-    system: str = ""
+    system: Annotated[str, IN_WORKLOAD] = ""
     """Column with a system message; empty means none."""
-    tools: str | None = "tools"
+    tools: Annotated[str | None, IN_WORKLOAD] = "tools"
     """Column with tool descriptions for the chat template; null ignores it."""
 
 
@@ -111,9 +112,9 @@ class ColumnsConfig:
 class GraderConfig:
     """Limits of the mathematics grader."""
 
-    time_limit_s: int = 5
+    time_limit_s: Annotated[int, NotSimulated()] = 5
     """The CPU time limit per answer. An answer that exceeds it is graded as wrong."""
-    max_programs: int = 2
+    max_programs: Annotated[int, MAY_CHANGE, MODELLED] = 2
     """The maximum number of grader processes."""
 
     def __post_init__(self) -> None:

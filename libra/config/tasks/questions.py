@@ -4,10 +4,11 @@ import math
 import string
 from dataclasses import dataclass, field
 from math import comb
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 from libra.config.tasks.parts import ColumnsConfig, DialogueConfig, GraderConfig, Part, SandboxConfig
 from libra.core.ranges import at_least, not_negative, positive, within
+from libra.core.settings import IN_WORKLOAD, MAY_CHANGE, MODELLED, NEW_CURVE, NO_EFFECT, WARNS, NotSimulated
 
 INDEX_SUFFIX: Final = ".sqlite"
 NUM_CONNECTIONS: Final = 4
@@ -25,30 +26,30 @@ _MAX_TASKS: Final = 4096
 class DatasetConfig:
     """Your own prompts and reward function."""
 
-    data_path: str = ""
+    data_path: Annotated[str, IN_WORKLOAD] = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them."""
-    skip_bad_rows: bool = False
+    skip_bad_rows: Annotated[bool, IN_WORKLOAD] = False
     """Skip unusable rows instead of rejecting the dataset."""
     columns: ColumnsConfig = field(default_factory=ColumnsConfig)
-    reward_function: str = field(default="", metadata={"function": True})
+    reward_function: Annotated[str, IN_WORKLOAD] = field(default="", metadata={"function": True})
     """The function, as `file.py:function` relative to the experiment file, or `package.module:function`."""
-    reward_kwargs: dict[str, Any] = field(default_factory=dict[str, Any])
+    reward_kwargs: Annotated[dict[str, Any], IN_WORKLOAD] = field(default_factory=dict[str, Any])
     """Extra keyword arguments for the reward function."""
-    reward_timeout_s: float = 60.0
+    reward_timeout_s: Annotated[float, WARNS, NEW_CURVE, NotSimulated()] = 60.0
     """Time limit of a reward call, in seconds per completion scored."""
-    reward_concurrency: int = 8
+    reward_concurrency: Annotated[int, MAY_CHANGE, MODELLED] = 8
     """Maximum concurrent calls of the reward function, each in its own process."""
-    reward_on_error: float | None = None
+    reward_on_error: Annotated[float | None, WARNS, NEW_CURVE, IN_WORKLOAD] = None
     """The reward given to each completion if its reward call fails; null gives the lowest reward to
     the completion that causes the failure.
     """
-    system_prompt: str = ""
+    system_prompt: Annotated[str, IN_WORKLOAD] = ""
     """System message for rows that have none."""
-    chat: bool | None = True
+    chat: Annotated[bool | None, IN_WORKLOAD] = True
     """Apply the model's chat template; false sends plain text. Null follows TRL: only prompts given as
     messages get the template, and they must not end with an assistant message.
     """
-    rewards: tuple[Part, ...] = field(default=(), metadata={"parts": True})
+    rewards: Annotated[tuple[Part, ...], IN_WORKLOAD] = field(default=(), metadata={"parts": True})
     """A list of `{function, weight, kwargs}` entries to use instead of `reward_function`; the reward is their
     weighted sum.
     """
@@ -70,13 +71,13 @@ class DatasetConfig:
 class Gsm8kConfig:
     """Grade-school word problems."""
 
-    data_path: str = ""
+    data_path: Annotated[str, IN_WORKLOAD] = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
-    skip_bad_rows: bool = False
+    skip_bad_rows: Annotated[bool, IN_WORKLOAD] = False
     """Skip unusable rows instead of rejecting the dataset."""
-    num_tasks: int = 64
+    num_tasks: Annotated[int, IN_WORKLOAD] = 64
     """Number of synthetic tasks to generate."""
-    task_seed: int = 0
+    task_seed: Annotated[int, IN_WORKLOAD] = 0
     """Seed for generating synthetic tasks."""
     dialogue: DialogueConfig = field(default_factory=DialogueConfig)
     grader: GraderConfig = field(default_factory=GraderConfig)
@@ -90,19 +91,19 @@ class Gsm8kConfig:
 class DapoMathConfig:
     """Competition math problems."""
 
-    data_path: str = ""
+    data_path: Annotated[str, IN_WORKLOAD] = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
-    skip_bad_rows: bool = False
+    skip_bad_rows: Annotated[bool, IN_WORKLOAD] = False
     """Skip unusable rows instead of rejecting the dataset."""
-    num_tasks: int = 64
+    num_tasks: Annotated[int, IN_WORKLOAD] = 64
     """Number of synthetic tasks to generate."""
-    task_seed: int = 0
+    task_seed: Annotated[int, IN_WORKLOAD] = 0
     """Seed for generating synthetic tasks."""
-    max_prompt_characters: int = 0
+    max_prompt_characters: Annotated[int, IN_WORKLOAD] = 0
     """Skip problems longer than this; 0 means no limit."""
-    tool: Literal["none", "python", "checker"] = "none"
+    tool: Annotated[Literal["none", "python", "checker"], IN_WORKLOAD] = "none"
     """The tool offered to the model; a tool needs `dialogue.max_turns` of at least 2."""
-    python_packages: bool = False
+    python_packages: Annotated[bool, IN_WORKLOAD] = False
     """Let the `python` tool import installed packages, such as sympy."""
     dialogue: DialogueConfig = field(default_factory=DialogueConfig)
     grader: GraderConfig = field(default_factory=GraderConfig)
@@ -123,19 +124,19 @@ class DapoMathConfig:
 class SearxngConfig:
     """Settings of the SearXNG search client."""
 
-    url: str = ""
+    url: Annotated[str, MAY_CHANGE, IN_WORKLOAD] = ""
     """The server's URL, such as `http://searxng-host:8080`."""
-    time_limit_s: float = 10.0
+    time_limit_s: Annotated[float, NotSimulated()] = 10.0
     """Time limit of one request."""
-    num_tries: int = 3
+    num_tries: Annotated[int, NotSimulated()] = 3
     """Maximum attempts per search."""
-    retry_wait_s: float = 0.5
+    retry_wait_s: Annotated[float, NotSimulated()] = 0.5
     """The delay before the first retry. It doubles for each further retry."""
-    max_requests_per_s: float = 20.0
+    max_requests_per_s: Annotated[float, MAY_CHANGE, MODELLED] = 20.0
     """The request rate limit for the whole run. 0 means unlimited."""
-    engines: str = ""
+    engines: Annotated[str, IN_WORKLOAD] = ""
     """Comma-separated search engines; empty uses the server's defaults."""
-    outage_limit_s: float = 240.0
+    outage_limit_s: Annotated[float, MAY_CHANGE, NO_EFFECT] = 240.0
     """How long episodes wait for this server while it is down, in place of `executor.outage_limit_s`."""
 
     def __post_init__(self) -> None:
@@ -151,25 +152,25 @@ class SearxngConfig:
 class SearchR1Config:
     """Question answering with a search tool."""
 
-    data_path: str = ""
+    data_path: Annotated[str, IN_WORKLOAD] = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
-    skip_bad_rows: bool = False
+    skip_bad_rows: Annotated[bool, IN_WORKLOAD] = False
     """Skip unusable rows instead of rejecting the dataset."""
-    num_tasks: int = 64
+    num_tasks: Annotated[int, IN_WORKLOAD] = 64
     """Number of synthetic tasks to generate."""
-    task_seed: int = 0
+    task_seed: Annotated[int, IN_WORKLOAD] = 0
     """Seed for generating synthetic tasks."""
-    reward: Literal["exact_match", "f1"] = "exact_match"
+    reward: Annotated[Literal["exact_match", "f1"], IN_WORKLOAD] = "exact_match"
     """Score answers by `exact_match` (0 or 1) or by word-level `f1`."""
-    backend: Literal["fts5", "searxng"] = "fts5"
+    backend: Annotated[Literal["fts5", "searxng"], IN_WORKLOAD] = "fts5"
     """Search a local SQLite index (`fts5`) or a SearXNG server."""
-    corpus_path: str = ""
+    corpus_path: Annotated[str, IN_WORKLOAD] = ""
     """A data file of documents or an index (`.sqlite`) for `fts5`; empty uses a synthetic corpus."""
-    num_hits: int = 3
+    num_hits: Annotated[int, IN_WORKLOAD] = 3
     """Results shown per search."""
-    max_hit_characters: int = 1000
+    max_hit_characters: Annotated[int, IN_WORKLOAD] = 1000
     """Maximum characters shown per result."""
-    search_limit_s: float = 30.0
+    search_limit_s: Annotated[float, NotSimulated()] = 30.0
     """Time limit of one `fts5` search."""
     searxng: SearxngConfig = field(default_factory=SearxngConfig)
     dialogue: DialogueConfig = field(default_factory=lambda: DialogueConfig(max_turns=5))
@@ -184,17 +185,17 @@ class SearchR1Config:
 class CipherConfig:
     """A toy task in which the model learns a secret code word for each letter."""
 
-    num_keys: int = 8
+    num_keys: Annotated[int, IN_WORKLOAD] = 8
     """Number of distinct prompts."""
-    answer_length: int = 4
+    answer_length: Annotated[int, MODELLED] = 4
     """Characters per code word, which is also the token limit per turn."""
-    key_repeats: int = 8
+    key_repeats: Annotated[int, IN_WORKLOAD] = 8
     """Number of times the key letter is repeated in the prompt, which helps a tiny model."""
-    elsewhere_credit: float = 0.5
+    elsewhere_credit: Annotated[float, IN_WORKLOAD] = 0.5
     """Partial credit for a correct character in the wrong position, which makes early rewards frequent."""
-    code_seed: int = 0
+    code_seed: Annotated[int, IN_WORKLOAD] = 0
     """Seed for generating the code words."""
-    chat: bool = False
+    chat: Annotated[bool, IN_WORKLOAD] = False
     """Apply the model's chat template; false sends plain text."""
 
     def __post_init__(self) -> None:
@@ -214,23 +215,23 @@ class CipherConfig:
 class CompareConfig:
     """A toy task that asks which of two numbers is larger."""
 
-    question: str = "Which is larger, {a} or {b}?"
+    question: Annotated[str, IN_WORKLOAD] = "Which is larger, {a} or {b}?"
     """The prompt, with {a} and {b} for the numbers."""
-    system_prompt: str = ""
+    system_prompt: Annotated[str, IN_WORKLOAD] = ""
     """The system message; empty uses the chat template's default."""
-    min_number: int = 10
+    min_number: Annotated[int, IN_WORKLOAD] = 10
     """Smallest number in a question."""
-    max_number: int = 99
+    max_number: Annotated[int, IN_WORKLOAD] = 99
     """Largest number in a question."""
-    num_tasks: int = 2048
+    num_tasks: Annotated[int, IN_WORKLOAD] = 2048
     """Size of the training split; it must be even, because each pair is asked in both orders."""
-    num_test_tasks: int = 128
+    num_test_tasks: Annotated[int, IN_WORKLOAD] = 128
     """Size of the test split; it must be even."""
-    split: Literal["train", "test"] = "train"
+    split: Annotated[Literal["train", "test"], IN_WORKLOAD] = "train"
     """The split to use; evaluation sets `test`."""
-    task_seed: int = 0
+    task_seed: Annotated[int, IN_WORKLOAD] = 0
     """Seed for generating synthetic tasks."""
-    max_turn_tokens: int = 8
+    max_turn_tokens: Annotated[int, MODELLED] = 8
     """Maximum tokens per response."""
 
     def __post_init__(self) -> None:
@@ -257,21 +258,21 @@ class CompareConfig:
 class LookupConfig:
     """A toy task that states the colors of several objects and asks for one of them."""
 
-    num_facts: int = 3
+    num_facts: Annotated[int, IN_WORKLOAD] = 3
     """Number of objects per prompt, from 2 to 10; a policy that ignores the question earns at most 1 /
     `num_facts`.
     """
-    system_prompt: str = "Answer in one word."
+    system_prompt: Annotated[str, IN_WORKLOAD] = "Answer in one word."
     """The system message; empty uses the chat template's default."""
-    num_tasks: int = 2048
+    num_tasks: Annotated[int, IN_WORKLOAD] = 2048
     """Size of the training split, rounded up to a multiple of `num_facts`."""
-    num_test_tasks: int = 128
+    num_test_tasks: Annotated[int, IN_WORKLOAD] = 128
     """Size of the test split, rounded up to a multiple of `num_facts`."""
-    split: Literal["train", "test"] = "train"
+    split: Annotated[Literal["train", "test"], IN_WORKLOAD] = "train"
     """The split to use; evaluation sets `test`."""
-    task_seed: int = 0
+    task_seed: Annotated[int, IN_WORKLOAD] = 0
     """Seed for generating synthetic tasks."""
-    max_turn_tokens: int = 8
+    max_turn_tokens: Annotated[int, MODELLED] = 8
     """Maximum tokens per response."""
 
     def __post_init__(self) -> None:
@@ -287,29 +288,29 @@ class LookupConfig:
 class ArithmeticConfig:
     """Arithmetic with a calculator tool."""
 
-    num_tasks: int = 64
+    num_tasks: Annotated[int, IN_WORKLOAD] = 64
     """Number of synthetic tasks to generate."""
-    num_operands: int = 2
+    num_operands: Annotated[int, IN_WORKLOAD] = 2
     """Number of operands per expression."""
-    max_operand: int = 99
+    max_operand: Annotated[int, IN_WORKLOAD] = 99
     """Largest value of an operand."""
-    operators: str = "+-*"
+    operators: Annotated[str, IN_WORKLOAD] = "+-*"
     """Operators to use, a subset of `+-*`."""
-    max_turns: int = 3
+    max_turns: Annotated[int, MODELLED] = 3
     """Maximum turns per episode, including the final answer."""
-    max_turn_tokens: int = 0
+    max_turn_tokens: Annotated[int, MODELLED] = 0
     """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
-    allowed_characters: str = ""
+    allowed_characters: Annotated[str, IN_WORKLOAD] = ""
     """Sample only tokens made of these characters; empty allows all."""
-    answer_share: float = 0.7
+    answer_share: Annotated[float, IN_WORKLOAD] = 0.7
     """Fraction of the reward given for the answer; the remainder rewards successful tool calls."""
-    slow_call_share: float = 0.0
+    slow_call_share: Annotated[float, NotSimulated(0)] = 0.0
     """Fraction of tool calls that are delayed, to test timeouts."""
-    slow_call_s: float = 60.0
+    slow_call_s: Annotated[float, NotSimulated(0)] = 60.0
     """Seconds by which a slow tool call is delayed."""
-    task_seed: int = 0
+    task_seed: Annotated[int, IN_WORKLOAD] = 0
     """Seed for generating synthetic tasks."""
-    chat: bool = False
+    chat: Annotated[bool, IN_WORKLOAD] = False
     """Apply the model's chat template; false sends plain text."""
     sandbox: SandboxConfig = field(
         default_factory=lambda: SandboxConfig(

@@ -1,11 +1,6 @@
-"""Warns of the config keys of the executor and built-in tasks that affect real speed but are not simulated.
-
-`tests/support/key_effects.py` classifies every other key, and a test checks that none is missing.
-Task keys are under `workload.environment`, and have the same meaning in every task that has them.
-"""
+"""Warns of the config keys of the executor and built-in tasks that affect real speed but are not simulated."""
 
 from functools import partial
-from typing import Final
 
 from libra.config.install_paths import manual_page
 from libra.config.reading.tree import dotted, leaves
@@ -14,43 +9,13 @@ from libra.config.tasks.coding import R2EGymConfig
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
 from libra.core.findings import Finding
+from libra.core.settings import NotSimulated
 from libra.job.choices import is_chosen
+from libra.job.declared_keys import marks_of_type
 from libra.job.deriving.episodes import ASSUMED_CORES_PER_GPU, PER_NODE, SLOTS, requested_cores
 from libra.job.resolved import Resolved, to_plain
 from libra.workloads.environment import EnvironmentWorkload, episode_slots
 from libra.workloads.mix import under_source
-
-TASK: Final = "workload.environment"
-
-
-def _under(section: str, names: str) -> list[str]:
-    return sorted(f"{section}.{name}" for name in names.split())
-
-
-UNPRICED: Final[dict[str, tuple[object, ...]]] = {
-    "executor.engines.extra_args": ([], ()),
-    "executor.trainer.routing_replay": (False,),
-    "executor.weight_sync.verify_after_sync": (False,),
-    "executor.checkpoint.interval_steps": (0,),
-    "executor.checkpoint.keep_best": (False,),
-    "executor.engines.dtype": ("auto", "bfloat16"),
-    "executor.engines.stream_interval_tokens": (16,),
-    "executor.engines.omp_threads": (1,),
-    "executor.trainer.custom_kernels": (True,),
-    "executor.debug": (False,),
-    "executor.score_timeout_s": (),
-    "executor.evaluation.environment": ({},),
-    **dict.fromkeys(_under(TASK, "stop_reward slow_call_share slow_call_s"), (0,)),
-    **dict.fromkeys(_under(TASK, "timeout_s reward_timeout_s search_limit_s grader.time_limit_s"), ()),
-    **dict.fromkeys(_under(TASK, "tool_time_limit_s tests_time_limit_s"), ()),
-    **dict.fromkeys(_under(TASK, "case_time_limit_s cases_time_limit_s"), ()),
-    **dict.fromkeys(_under(TASK, "sandbox.time_limit_s sandbox.cpu_limit_s"), ()),
-    **dict.fromkeys(_under(f"{TASK}.searxng", "time_limit_s num_tries retry_wait_s"), ()),
-}
-"""The config keys that the simulator does not model, each mapped to its values that cost no time.
-
-A simulation warns if a job sets any other value.
-"""
 
 
 def unpriced_warnings(job: Resolved) -> list[Finding]:
@@ -69,19 +34,20 @@ def unpriced_warnings(job: Resolved) -> list[Finding]:
         return list(dict.fromkeys(lines))
     task = job.spec.environment.environment if job.spec.environment else {}
     values = {"executor": to_plain(job.executor), "workload": {"environment": task}}
+    unpriced = marks_of_type(NotSimulated)
     slow = {
         key: value
         for path, value in leaves(
-            values, lambda path, value: isinstance(value, dict) and dotted(path) not in UNPRICED
+            values, lambda path, value: isinstance(value, dict) and dotted(path) not in unpriced
         )
-        if (key := dotted(path)) in UNPRICED
+        if (key := dotted(path)) in unpriced
         and not is_chosen(job.document, key)
-        and value not in UNPRICED[key]
+        and value not in unpriced[key].free
     }
     lines = _unknown_slots(job)
     if not slow:
         return lines
-    listed = ", ".join(f"{key}={slow[key]}" for key in UNPRICED if key in slow)
+    listed = ", ".join(f"{key}={slow[key]}" for key in unpriced if key in slow)
     page = manual_page("reference/costs")
     text = f"not modelled, although it changes a real run's speed: {listed}"
     return [Finding.warning("not_modelled", text, f"see {page}"), *lines]

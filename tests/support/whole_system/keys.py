@@ -7,13 +7,13 @@ import dataclasses
 import typing
 
 from libra.config.schema import ExperimentConfig
-from libra.job.findings.key_effects import UNPRICED
+from libra.core.settings import MODELLED, NotSimulated, Simulated
+from libra.job.declared_keys import marks_of_type
 from libra.policies.admission import AdmissionConfig
 from libra.policies.recovery import RecoveryConfig
 from libra.policies.train_loop import TrainLoopConfig
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.job_load import EpisodeSlots
-from tests.support.key_effects import MODELLED
 
 
 def _under(section, names):
@@ -89,7 +89,10 @@ def scheduling_keys():
         ("training", TrainLoopConfig),
     ):
         keys += [f"policies.{role}.{name}" for name in _keys_of(config) if name not in shared]
-    return keys + sorted(key for key in (*MODELLED, *UNPRICED) if key.startswith("executor."))
+    modelled = [key for key, mark in marks_of_type(Simulated).items() if mark is MODELLED]
+    return keys + sorted(
+        key for key in (*modelled, *marks_of_type(NotSimulated)) if key.startswith("executor.")
+    )
 
 
 def _keys_of(config, section=""):
