@@ -240,7 +240,7 @@ def _evaluation(plan: RunPlan, entry: EnvironmentEntry | None, model: _Values) -
     return found | _by_source(plan, lambda own: _evaluation(own, _entry(own), {}))
 
 
-def _settings(config: _Values, entry: EnvironmentEntry | None, keys: tuple[str, ...]) -> dict[str, Any]:
+def _settings(config: _Values, entry: EnvironmentEntry | None, keys: Iterable[str]) -> dict[str, Any]:
     """Return the values of dotted config keys, filling in defaults for omitted environment keys.
 
     Unlike other sections, the environment's section of `config` contains only what the user wrote.

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from libra.config.engine_layouts import wide_sizes
 from libra.config.schema import ClusterConfig, EngineConfig, ExperimentConfig
-from libra.config.unchecked import origin_at
+from libra.config.unchecked import has_key, origin_at
 from libra.core.asynchrony import describe_limits
 from libra.core.errors import TP, Key, Location, Subject, UserError
 from libra.core.findings import Finding
@@ -358,11 +358,20 @@ def _no_fit_error(spec: Spec, refused: Sequence[tuple[Settings, UserError]]) -> 
     advice = advice or "".join(map(str, error.fix))
     if TP in error.fix:  # No larger TP size is left to try.
         advice = "add GPUs, or use a smaller model"
+    names_a_layout = error.key != INSTANCES and error.fix
+    if not names_a_layout and (keys := _speed_keys_in_the_way(spec)):
+        ways = " or ".join(filter(None, (f"without {', '.join(keys)}", ways)))
     if ways:
-        names_a_layout = error.key != INSTANCES and error.fix
         advice = f"the job would fit {ways}" + (f"; or {advice}" if names_a_layout else "")
     problem = f"no placement fits on {cluster.num_gpus} GPUs, not even the roomiest: {cause}"
     return UserError(problem, place=spec.document.source, fix=advice)
+
+
+def _speed_keys_in_the_way(spec: Spec) -> list[str]:
+    """Return the keys for speed that the job sets, if it would fit without them."""
+    given = [key for key in keys_marked(FOR_SPEED) if has_key(spec.document, key)]
+    context = spec.experiment.heterogeneous_rollout.max_model_len
+    return given if given and context and has_room_for(spec, context) else []
 
 
 def _roominess(settings: Settings, error: UserError) -> tuple[int, bool, int]:

@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 from libra.core.errors import UserError
 from libra.core.findings import Finding, Level, counted
 from libra.core.ids import DropReason, Place, Supply
-from libra.record.findings import stored_warnings
+from libra.migrations.findings import stored_warnings
 from libra.system.attempts import ATTEMPTS, HOST_JOB_FILE, attempts_of
 from libra.workloads.shaping.sequences import with_resumed_turns
 from libra.workloads.shaping.shared_prefixes import read_prefixes

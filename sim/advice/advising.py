@@ -166,7 +166,13 @@ class _Adviser:
         table = prepared.lengths.table.decode() if prepared.lengths else ""
         if table and (prepared.executor or study.framework == "libra"):
             self._files[LENGTHS_FILE] = lambda folder: table
-        facts = (prepared.settings, prepared.not_modelled, prepared.assumptions, prepared.warnings, self._fit)
+        facts = (
+            prepared.settings,
+            [*prepared.not_modelled],
+            prepared.assumptions,
+            prepared.warnings,
+            self._fit,
+        )
         return Advice(
             job,
             options,

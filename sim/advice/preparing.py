@@ -478,7 +478,7 @@ def _prepare_experiment(
         "mini_batches": experiment.trainer.mini_batches,
         "steps": experiment.total_steps,
     }
-    warnings = [*model_warnings(experiment), *unpriced_warnings(resolved)]
+    warnings: list[str] = [*model_warnings(experiment), *unpriced_warnings(resolved)]
     warnings += dict.fromkeys([*rollout_notes(resolved), *refusal_warnings(faults(resolved))])
     warnings += warnings_in(workload_findings(source))
     not_modelled = [Finding.note("left_to_search", f"{name} (see `libra search`)") for name in left_out]

@@ -15,7 +15,7 @@ from libra.job.loading.steps import is_real_job
 from libra.job.resolve import resolve
 from libra.job.resolved import Resolved, origins_of, to_plain
 from libra.job.sources.arguments import Experiment, Policy, given_document, put_policies
-from libra.record.findings import stored_notes
+from libra.migrations.findings import stored_notes
 from libra.results.run import RecordedRun
 from libra.usercode.edits import reload_edited
 from sim.backend.cluster import build_backend

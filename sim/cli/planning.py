@@ -356,7 +356,7 @@ def _fits_in_memory(problem: Problem, current: Plan) -> bool:
     return found.fits
 
 
-def _sizes(history: Path | None, resolved: Resolved) -> tuple[TrajectorySizes, list[str]]:
+def _sizes(history: Path | None, resolved: Resolved) -> tuple[TrajectorySizes, list[Finding]]:
     """Return the trajectory lengths to plan for, and notes on their source.
 
     The lengths come from the recorded run `history`, or from the job's workload if that is None.

@@ -5,7 +5,7 @@ from html import escape
 
 from libra.core.findings import with_code
 from libra.core.presenting import shown_lines, warning_lines
-from libra.record.findings import stored_notes
+from libra.migrations.findings import stored_notes
 from libra.record.frames import Frame
 from libra.record.summary.metrics import METRICS
 from libra.results.run import RecordedRun

@@ -16,8 +16,8 @@ from libra.core.errors import UserError
 from libra.core.findings import Finding, with_code
 from libra.job.choices import EVERY_KIND
 from libra.job.resolved import Resolved
+from libra.migrations.findings import stored_notes, stored_warnings
 from libra.policies.prediction.history import CompletedTrajectory
-from libra.record.findings import stored_notes, stored_warnings
 from libra.record.reader import Run
 from libra.record.summary.text import is_estimate
 from libra.workloads.table import WorkloadSource

@@ -126,7 +126,9 @@ def simulate(
     with (
         only_writer(directory),
         RunWriter(directory, level, training=experiment.training, overwrite=overwrite) as writer,
-        history_of(resolved, writer.folder if evidence is None else None, on_note, warm) as learnt,
+        history_of(
+            resolved, writer.folder if evidence is None else None, partial(_note_history, on_note), warm
+        ) as learnt,
     ):
         check = RunCheck(extent.job, backend.workload, keeps_prefixes=level == "full")
         source = NamingSource(
@@ -181,6 +183,10 @@ def simulate(
     for note in notes:
         on_note(note)
     return reason, metrics
+
+
+def _note_history(on_note: Callable[[Finding], None], text: str) -> None:
+    on_note(Finding.note("history", text))
 
 
 def _replans(resolved: Resolved) -> bool:

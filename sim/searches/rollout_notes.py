@@ -16,6 +16,6 @@ def rollout_notes(given: Resolved, *, may_speculate: bool = True) -> list[str]:
     """
     speculation = given.experiment.heterogeneous_rollout.engine.speculation
     if speculation.enabled or not may_speculate or SPECULATION.name in kept_settings(given, ()):
-        return rollout_warnings(given)
+        return [*rollout_warnings(given)]
     require_head(given.experiment.model, speculation.method)
     return [speculation.caveat(), *draft_warnings(given), *fp8_warnings(given)]

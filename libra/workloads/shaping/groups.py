@@ -43,7 +43,7 @@ def step_ranks(table: Table, rows: Ints, first_turn: Ints, notes: list[Finding])
     if not table.has("step"):
         return None
     labels, steps = table.codes("step")
-    stray: list[str] = []
+    stray: list[Finding] = []
     try:
         steps = np.unique(table.floats("step", required=True), return_inverse=True)[1]
     except UserError:  # Non-numeric steps keep their file order.

@@ -86,7 +86,9 @@ def _times_like(preset: str, first_turn: Ints) -> Floats:
     last_place = len(load_preset(preset).call_latency_factors) - 1
 
     def places(starts: Ints) -> Ints:
-        found = np.minimum(np.arange(starts[-1]) - np.repeat(starts[:-1], np.diff(starts)), last_place)
+        found: Ints = np.minimum(
+            np.arange(int(starts[-1])) - np.repeat(starts[:-1], np.diff(starts)), last_place
+        )
         found[starts[1:] - 1] = _LAST_CALL
         return found
 

@@ -11,8 +11,8 @@ from libra.core.findings import Finding
 from libra.core.names import listed
 from libra.job.findings.statement import placement_of
 from libra.job.policies.sections import SECTIONS, kind_key
+from libra.migrations import findings
 from libra.policies.registry import Role
-from libra.record import findings
 from libra.record.reader import Run
 from sim.results.data.conditions import setting
 

@@ -8,7 +8,7 @@ from typing import Final
 from libra.core.findings import with_code
 from libra.core.ids import Ending
 from libra.core.presenting import note_lines, warning_lines
-from libra.record.findings import stored_notes
+from libra.migrations.findings import stored_notes
 from libra.record.learning import (
     CUT_OFF_REMEDY,
     EVAL_FILE,

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from libra.core.findings import with_code
-from libra.record.findings import stored_notes, stored_warnings
+from libra.migrations.findings import stored_notes, stored_warnings
 from libra.record.reader import Run
 from libra.record.summary.changes import counted, describe_changes, saved_or_cost
 from libra.record.summary.definitions import METRICS

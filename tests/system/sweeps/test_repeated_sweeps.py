@@ -251,7 +251,7 @@ def test_another_version_of_a_library_is_other_code(simulated, monkeypatch, caps
     assert main(SWEEP) == 0
     with monkeypatch.context() as patch:
         patch.setattr(provenance, "package_versions", lambda: {"numpy": "99"})
-        assert main([*SWEEP, "--allow-code-change"]) == 0
+        assert main([*SWEEP]) == 0
     said = capsys.readouterr().err
     assert "note: Libra or a library has changed, so 2 of the cells go to out/earlier/1" in said
     assert "allowing a code change is not needed" in said
@@ -270,7 +270,7 @@ def test_what_an_earlier_release_began_is_finished_as_if_it_were_new(release, na
     stored = json.loads(Path("commands.json").read_text())
     for variable, value in stored["variables"].items():
         monkeypatch.setenv(variable, value)
-    command = [*stored["commands"][name], "--allow-code-change", "--jobs", "1"]
+    command = [*stored["commands"][name], "--jobs", "1"]
     old = {path.read_bytes() for path in Path(name).rglob("manifest.json")}
     assert [main(command), main([*command, "--out", "new"])] == [0, 0]
     repeated, new = (

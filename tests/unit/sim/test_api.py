@@ -151,9 +151,7 @@ def test_a_finished_sweep_is_reused_until_its_policy_is_edited(tmp_path, monkeyp
     assert {path: path.stat().st_mtime_ns for path in out.rglob("manifest.json")} == written
     monkeypatch.setattr(Pin, "on_event", Places.on_event)
     with pytest.raises(UserError, match="stalled"):  # The edit runs, and it breaks the policy.
-        sim.sweep(
-            QUICKSTART, {"pin": Pin}, seeds=1, set=GRID, out=out, record="summary", allow_code_change=True
-        )
+        sim.sweep(QUICKSTART, {"pin": Pin}, seeds=1, set=GRID, out=out, record="summary")
 
 
 def test_two_classes_of_one_name_are_not_compared_with_each_other():

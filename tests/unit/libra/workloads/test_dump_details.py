@@ -5,10 +5,15 @@ import json
 import pytest
 
 from libra.core.errors import UserError
+from libra.core.findings import warnings_in
 from libra.workloads.check import drain
-from libra.workloads.opening import open_workload, workload_notes, workload_warnings
+from libra.workloads.opening import open_workload, workload_findings
 from libra.workloads.parquet import RunSource, RunWorkload, write_chunks
 from libra.workloads.turn_table import TurnTableWorkload
+
+
+def workload_warnings(source):
+    return warnings_in(workload_findings(source))
 
 
 def opened(path, n_samples=4, **options):
@@ -107,14 +112,16 @@ def test_negative_and_missing_times_are_counted_and_named(tmp_path):
     (warning,) = workload_warnings(source)
     assert warning.startswith("2 times are negative or lack an end, and count as 0 s")
     assert warning.endswith("line 2, where its scoring takes -7 s")
-    assert "1 rollouts have no timing, so their starts and their scoring take 0 s" in workload_notes(source)
+    assert "1 rollouts have no timing, so their starts and their scoring take 0 s" in workload_findings(
+        source
+    )
 
 
 def test_a_table_says_how_many_starts_it_lacks(tmp_path):
     (path := tmp_path / "a.csv").write_text(
         "prompt_id,prompt_tokens,output_tokens,start_latency_s\n0,9,5,2\n0,9,6,\n"
     )
-    assert "1 trajectories without start_latency_s: 0 s" in workload_notes(opened(path, 2))
+    assert "1 trajectories without start_latency_s: 0 s" in workload_findings(opened(path, 2))
 
 
 def responses(tmp_path, recorded):
@@ -137,7 +144,7 @@ def test_an_episodes_summed_usage_gives_its_length(tmp_path):
 
 def test_a_usage_that_is_too_small_for_a_sum_is_not_followed(tmp_path):
     source = responses(tmp_path, 4)
-    assert any("more text than their recorded usage" in note for note in workload_notes(source))
+    assert any("more text than their recorded usage" in note for note in workload_findings(source))
     assert drain(source)[0].output_tokens.sum() > 10
 
 

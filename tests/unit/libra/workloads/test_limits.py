@@ -7,7 +7,7 @@ import pytest
 
 from libra.core.errors import UserError
 from libra.workloads.check import drain
-from libra.workloads.opening import open_workload, workload_notes
+from libra.workloads.opening import open_workload, workload_findings
 from libra.workloads.parquet import RunWorkload, write_chunks
 from libra.workloads.request_trace import RequestTraceWorkload
 from libra.workloads.synthetic import Drift, PresetWorkload
@@ -68,11 +68,13 @@ def test_a_trajectory_ends_at_a_limit_with_its_last_call(opened, limits, expecte
 
 
 def test_the_notes_count_what_is_cut(opened):
-    assert workload_notes(opened(TurnTableWorkload(path="t.csv", max_context_tokens=380)))[-2:] == [
+    assert workload_findings(opened(TurnTableWorkload(path="t.csv", max_context_tokens=380)))[-2:] == [
         "2 trajectories are truncated by workload.max_context_tokens=380, and lose 174 output tokens",
         "1 first prompts fill workload.max_context_tokens: cut to leave one output token",
     ]
-    assert "truncated" not in str(workload_notes(opened(TurnTableWorkload(path="t.csv", max_new_tokens=125))))
+    assert "truncated" not in str(
+        workload_findings(opened(TurnTableWorkload(path="t.csv", max_new_tokens=125)))
+    )
 
 
 @pytest.mark.parametrize("limits", [{"max_new_tokens": 400}, {"max_new_tokens": 2000}])

@@ -13,7 +13,7 @@ import sim
 from libra.core.errors import UserError
 from libra.workloads.check import check_trace, drain
 from libra.workloads.formats.tokens import estimated_tokens
-from libra.workloads.opening import open_workload, workload_notes
+from libra.workloads.opening import open_workload, workload_findings
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 from tests.support import saved_rollouts as forms
 from tests.support.saved_rollouts import Sample, write_lines
@@ -253,7 +253,7 @@ def test_a_short_run_draws_whole_steps_from_each_stretch_of_the_job(tmp_path):
         source = open_workload(workload, seed=seed, n_samples=4, base_dir=Path(), trained_groups=12)
         steps = (drain(source)[0].output_tokens[:48].reshape(3, 16) - 100) // 16
         assert (steps == steps[:, :1]).all()
-        assert any("25% of the recorded rollouts" in each for each in workload_notes(source))
+        assert any("25% of the recorded rollouts" in each for each in workload_findings(source))
         opened[order, seed] = steps[:, 0].tolist()
     assert opened.pop(("file", 0)) == [0, 1, 2]
     assert [[step // 4 for step in each] for each in opened.values()] == [[0, 1, 2]] * 2
