@@ -12,7 +12,7 @@ from libra.job.deriving.context import (
     cut_at_model_limit,
     derive_lengths,
     derive_preset,
-    short_context_warnings,
+    task_findings,
 )
 from libra.job.deriving.hardware import derive_hardware, derive_model, expand_max_counts, require_inputs
 from libra.job.deriving.mix import derive_mix
@@ -72,5 +72,5 @@ def _derive_sizes(spec: Spec, has_lengths: bool) -> tuple[list[Finding], list[Fi
     on_prompts = make_room_for_prompts(spec, partial(has_room_for, spec))
     cut_at_model_limit(spec)
     assumed = derive_preset(spec)
-    notes = [*on_prompts, *(assumed if plays_lengths else []), *short_context_warnings(spec)]
+    notes = [*on_prompts, *(assumed if plays_lengths else []), *task_findings(spec)]
     return table_notes(spec, table), notes

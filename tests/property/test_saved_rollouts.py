@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from libra.core.findings import warnings_in
 from libra.workloads.check import drain
 from libra.workloads.formats.tokens import ESTIMATED
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
@@ -47,7 +48,7 @@ def opened(save, samples, group_size):
     with tempfile.TemporaryDirectory() as folder:
         save(Path(folder), samples)
         return TurnTableSource(
-            TurnTableWorkload(path=folder, order="file"),
+            TurnTableWorkload(path=folder, order="file", tool_latency_s=0),
             seed=0,
             n_samples=group_size,
             base_dir=Path(),
@@ -56,7 +57,7 @@ def opened(save, samples, group_size):
 
 
 def repairs_of(source):
-    return [each for each in source.warnings if not each.startswith(ESTIMATED)]
+    return [each for each in warnings_in(source.findings) if each.code != ESTIMATED]
 
 
 def numbered(values):
@@ -181,7 +182,7 @@ def test_a_short_group_is_filled_and_named(save, job, data):
     assert source.step_size() == num_groups * group_size
     assert chunk.group_size.tolist() == [group_size] * (len(samples) + 1)
     assert repairs_of(source) == []
-    assert any("1 trajectories are drawn" in note for note in source.notes)
+    assert any("1 trajectories are drawn" in note for note in source.findings)
 
 
 @settings(max_examples=examples(60))

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from executor.testing.tiny_model import make_tiny_model
+from libra.core.findings import warnings_in
 from libra.workloads.check import drain
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 from tests.support.installs import python_with
@@ -47,7 +48,7 @@ def assert_plays(source, steps):
 
 def test_a_resumed_run(tmp_path):
     source, steps = trained(tmp_path, {})
-    assert (len(steps), source.warnings) == (8, [])
+    assert (len(steps), warnings_in(source.findings)) == (8, [])
     assert_plays(source, steps.values())
 
 
@@ -55,10 +56,13 @@ def test_batches_that_serve_two_steps(tmp_path):
     source, steps = trained(tmp_path, {"num_iterations": 2, "save_steps": 2})
     assert list(steps) == ["1", "3", "5", "7"]
     assert_plays(source, steps.values())
-    assert "trained on the same batch" in source.warnings[0]
+    assert "trained on the same batch" in warnings_in(source.findings)[0]
 
 
 def test_validation_overwrites_the_file_of_its_step_and_is_left_out(tmp_path):
     source, steps = trained(tmp_path, {"eval_strategy": "steps", "eval_steps": 4})
     assert_plays(source, [rollouts for step, rollouts in steps.items() if int(step) % 4])
-    assert "32 rollouts of the steps 4, 8 are left out, because they are validation" in source.warnings[0]
+    assert (
+        "32 rollouts of the steps 4, 8 are left out, because they are validation"
+        in warnings_in(source.findings)[0]
+    )

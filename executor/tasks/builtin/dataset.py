@@ -77,7 +77,7 @@ class Dataset:
         Raises:
             UserError: If scoring fails and `reward_on_error` is not set.
         """
-        lines, rewards = [self._summary], self._reward
+        lines, rewards = list[str]([self._summary]), self._reward
         if rewards.of_responses:
             try:
                 reward = await rewards.own_part(self.tasks[0], "")

@@ -219,6 +219,14 @@ def _task_contexts(spec: Spec, table: RecordedSizes | None, new_tokens: int) -> 
     return [longest, *(each for each in powers if each > least), *([least] if least < longest else [])]
 
 
+def task_findings(spec: Spec) -> list[Finding]:
+    """Return the warnings of a context that is too short for the task, and a note if a training job has no data."""
+    key = "workload.environment.data_path"
+    fix = f"a new real run needs {key}, or workload.environment.num_tasks to train on generated tasks"
+    no_data = Finding.note("no_data", "the job names no data", fix, key=key)
+    return [*short_context_warnings(spec), *([no_data] if spec.runs and spec.needs_data else [])]
+
+
 def short_context_warnings(spec: Spec) -> list[Finding]:
     """Return a warning if even short turns would fill the context before a built-in task's last turn."""
     turns, context = turns_of(spec), spec.experiment.heterogeneous_rollout.max_model_len or 0

@@ -16,7 +16,7 @@ from libra.job.deriving.context import (
     cut_at_model_limit,
     derive_lengths,
     derive_preset,
-    short_context_warnings,
+    task_findings,
 )
 from libra.job.deriving.episodes import derive_episodes
 from libra.job.deriving.prompt_room import make_room_for_prompts
@@ -76,7 +76,7 @@ def derive_mix(
         with _as_job(spec, name) as own:
             cut_at_model_limit(own)
             assumed += (about_source(each, name) for each in derive_preset(own))
-            notes += (about_source(each, name) for each in short_context_warnings(own))
+            notes += (about_source(each, name) for each in task_findings(own))
     return notes, assumed
 
 

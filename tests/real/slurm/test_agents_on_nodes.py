@@ -1,6 +1,7 @@
 """Agents that are spread over the separate hosts of a job. Engines and ranks are stand-ins."""
 
 import json
+import re
 from urllib.parse import urlsplit
 
 import pytest
@@ -35,6 +36,7 @@ def test_agents_run_on_every_node_and_the_run_outlives_one_of_them(hosts, tmp_pa
     assert {each["node"] for each in noted()} >= {"node1", "node2", "node3", "node4"}
     # The first agent is that of the checks before the run, which uses loopback.
     assert {urlsplit(each["url"]).hostname for each in noted()} == {"127.0.0.1", ADDRESSES["node1"]}
+    # A lost node's episode is tried again, and fails only if its group is sampled anew.
+    assert re.search(r"its node was lost; see \S+agents_node2.log", run.log())
     errors = [each.error for each in run.events(ev.TrajectoryFinished) if each.error]
-    assert errors
     assert all(error.endswith("agents_node2.log") for error in errors), errors

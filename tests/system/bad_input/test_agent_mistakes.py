@@ -172,16 +172,16 @@ def test_show_config_keeps_the_notes(tmp_path, monkeypatch, capsys, command):
     assert "note: chose " in capsys.readouterr().err
 
 
-def test_a_setting_of_the_base_files_router_names_both_files(refused, tmp_path):
+def test_a_setting_that_the_base_files_router_lacks_names_both_files(refused, tmp_path):
     write_job(tmp_path, whole_context=True)
     with (tmp_path / "job.yaml").open("a") as file:
-        file.write("heterogeneous_rollout.scheduling: {load_balance_strategy: least_connections}\n")
+        file.write("heterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost}\n")
     (tmp_path / "mine.yaml").write_text(
-        "base_config: job.yaml\nheterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost}\n"
+        "base_config: job.yaml\nheterogeneous_rollout.scheduling: {load_balance_strategy: least_connections}\n"
     )
     error = refused("check", str(tmp_path / "mine.yaml"))
-    assert "job.yaml:9: " in error
-    assert "which mine.yaml selects; delete this line" in error
+    assert "mine.yaml:2: " in error
+    assert "which job.yaml selects; delete this line" in error
 
 
 def test_an_invalid_policy_class_is_blamed_on_its_flag(refused, tmp_path, monkeypatch):

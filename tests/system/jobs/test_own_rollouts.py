@@ -108,7 +108,7 @@ def test_a_policy_gets_a_boolean_column_as_booleans(table, capsys):
     # The table is drawn again, and each draw has new prompt ids.
     assert len(seen) > 4
     assert seen == {f"{number} {number % 4 == 0} {number % 4 > 0}" for number in range(len(seen))}
-    assert "columns read only as prompt_columns: is_hard" in notes_of(run)
+    assert "columns ignored" not in notes_of(run)
 
 
 def test_a_record_without_its_stragglers_says_that_its_tail_is_missing(table):

@@ -65,7 +65,7 @@ def test_tool_times_that_look_like_milliseconds_need_a_confirmation():
 
 
 def test_prompts_that_look_like_new_tokens_need_a_confirmation():
-    table = turns(prompt_tokens=[100, 30] * 24)
+    table = turns(prompt_tokens=[100, 30] * 24, tool_latency_s=1)
     with pytest.raises(UserError, match=r"row 2, column prompt_tokens: .*{prompt_tokens: prompt_tokens}"):
         check_trace(table)
     assert not check_trace(table, columns={"prompt_tokens": "prompt_tokens"}).warnings

@@ -78,7 +78,7 @@ def test_it_runs_agents_and_their_trace_is_a_workload(tmp_path, upstream, monkey
 
     source = TurnTableSource(TurnTableWorkload(path="trace.csv"), seed=0, n_samples=1, base_dir=tmp_path)
     chunk = source.next_chunk()
-    assert not any("ignored" in note for note in source.notes)
+    assert not any("ignored" in note for note in source.findings)
     assert chunk.prompt_tokens.tolist() == [100, 300, 500, 100, 100, 300, 300, 500]
     assert chunk.prefix_tokens.tolist()[:5] == [100, 110, 310, 100, 0]
     assert chunk.prefix_tokens[7] == 310

@@ -11,6 +11,7 @@ from executor.config import resolve_for_executor
 from executor.tasks.environments.registry import find_environment
 from libra.config.document import load_document
 from libra.core.errors import UserError
+from libra.core.presenting import shown_lines
 from libra.job.planning import problem_of
 from libra.job.sources import env_table as kinds
 from libra.job.sources.env import apply_settings
@@ -28,7 +29,7 @@ def loaded(*sets, file=CONFIGS["dapo_math"], program="executor", **variables):
     """The experiment, and what is said of it."""
     document = load_document(manual.ROOT / file)
     notes = apply_settings(document, sets, program, variables)
-    return resolve_for_executor(document), notes
+    return resolve_for_executor(document), shown_lines(notes)
 
 
 def shown(*sets, **options):

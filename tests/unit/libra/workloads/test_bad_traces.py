@@ -109,7 +109,7 @@ def test_good_traces_are_summarised(tmp_path):
     assert summary.figures["turns"]["max"] == 2
     assert summary.figures["final_context_tokens"]["max"] == 150
     assert summary.figures["tool_ok"] == pytest.approx(2 / 3)
-    assert "3 turns without tool_latency_s: 0 s" in summary.problems
+    assert summary.warnings[0].startswith("the table has no times for 1 tool calls; a job needs")
     path.write_text(f"{R}\n0,5,7\n")
     assert check_trace(path).kind == "requests"
 

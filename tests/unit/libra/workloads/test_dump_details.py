@@ -17,7 +17,7 @@ def workload_warnings(source):
 
 
 def opened(path, n_samples=4, **options):
-    config = TurnTableWorkload(path=str(path), **options)
+    config = TurnTableWorkload(path=str(path), tool_latency_s=0, **options)
     return open_workload(config, seed=0, n_samples=n_samples, base_dir=path.parent, trained_groups=2)
 
 
@@ -109,19 +109,20 @@ def test_a_dump_of_prime_rl_keeps_its_starts_its_scoring_and_its_source(tmp_path
 
 def test_negative_and_missing_times_are_counted_and_named(tmp_path):
     source = prime_rl(tmp_path, [TIMING, TIMING | {"scoring": (1008, 1001)}, TIMING | {"boot": (940, 0)}, {}])
-    (warning,) = workload_warnings(source)
-    assert warning.startswith("2 times are negative or lack an end, and count as 0 s")
+    warning, drawn = workload_warnings(source)
+    assert warning.startswith("2 times are negative or lack an end, and count as missing")
     assert warning.endswith("line 2, where its scoring takes -7 s")
-    assert "1 rollouts have no timing, so their starts and their scoring take 0 s" in workload_findings(
-        source
-    )
+    assert drawn.startswith("2 of 4 trajectories have no start_latency_s, so it is drawn from the others")
+    assert "1 rollouts have no timing of their starts and their scoring" in workload_findings(source)
 
 
 def test_a_table_says_how_many_starts_it_lacks(tmp_path):
     (path := tmp_path / "a.csv").write_text(
         "prompt_id,prompt_tokens,output_tokens,start_latency_s\n0,9,5,2\n0,9,6,\n"
     )
-    assert "1 trajectories without start_latency_s: 0 s" in workload_findings(opened(path, 2))
+    source = opened(path, 2)
+    assert workload_warnings(source)[0].startswith("1 of 2 trajectories have no start_latency_s")
+    assert drain(source)[0].start_latency_s.tolist() == [2, 2]
 
 
 def responses(tmp_path, recorded):

@@ -49,9 +49,12 @@ def play(tmp_path, four_characters_a_token):
         if kind is None:
             source = open_trace(tmp_path / "trace").source
         else:
-            source = open_workload(kind(path="trace", **options), seed=0, n_samples=1, base_dir=tmp_path)
+            instant = {"tool_latency_s": 0} if kind is TurnTableWorkload else {}
+            source = open_workload(
+                kind(path="trace", **instant | options), seed=0, n_samples=1, base_dir=tmp_path
+            )
         (chunk,) = drain(source)
-        return chunk, "\n".join([*source.notes, *getattr(source, "warnings", ())])
+        return chunk, "\n".join(source.findings)
 
     return play
 

@@ -30,7 +30,7 @@ def parses(monkeypatch):
 def content(path, **options):
     trace = read_trace(path, "turns", ReadOptions(**options))
     columns = {name: cells.to_pylist() for name, cells in trace.table.columns.arrays.items()}
-    return trace.format, trace.notes, trace.warnings, trace.groups.tolist(), columns
+    return trace.format, [each.plain() for each in trace.findings], trace.groups.tolist(), columns
 
 
 def test_a_sweep_parses_its_dump_once(dump, parses, tmp_path):

@@ -28,7 +28,7 @@ def test_plain_requests(tmp_path):
     src = source(tmp_path, "t,prompt_tokens,output_tokens\n0,10,1\n3,20,0\n3,5,9\n", rate_scale=2, limit=2)
     (c,) = drain(src)
     assert src.supply is Supply.PUSH
-    assert src.notes[1:] == ["1 requests with 0 output tokens count as 1"]
+    assert src.findings[1:] == ["1 requests with 0 output tokens count as 1"]
     assert c.arrival_s.tolist() == [0, 1.5]
     assert c.output_tokens.tolist() == [1, 1]
     assert c.prefix == ((), ())
@@ -60,7 +60,10 @@ def test_links_follow_the_stated_heuristic(tmp_path):
         (),
         ((0, 10), (1, 5)),
     )
-    assert src.notes[1:] == ["1 requests reuse more blocks than any earlier request has: not linked", GUESSED]
+    assert src.findings[1:] == [
+        "1 requests reuse more blocks than any earlier request has: not linked",
+        GUESSED,
+    ]
     assert c.prefix_tokens.tolist() == [0, 10, 20, 10, 40, 0, 15]
 
 
@@ -92,7 +95,7 @@ def test_mooncake_reuse_is_the_recorded_one():
     want = np.minimum(recorded * 512, prompt)
     # The heuristic may name another request than the real one, never another amount.
     assert np.mean(shared == want) > 0.999
-    assert src.notes[1:] == [GUESSED]
+    assert src.findings[1:] == [GUESSED]
 
 
 @needs_data

@@ -40,9 +40,9 @@ def samples(num_steps=2, num_groups=2, spans=(100,), **more):
 
 
 def read(path, **settings):
-    workload = TurnTableWorkload(path=str(path), repeat=1, **settings)
+    workload = TurnTableWorkload(path=str(path), repeat=1, tool_latency_s=0, **settings)
     source = TurnTableSource(workload, seed=0, n_samples=1, base_dir=Path())
-    return source.turn_data(), [*source.warnings, *source.notes]
+    return source.turn_data(), source.findings
 
 
 def saved(tmp_path, rows):

@@ -43,11 +43,7 @@ def test_a_small_table_in_full(tmp_path):
     assert c.tool_latency_s.tolist() == [0.5, 0, 2, 30]
     assert c.payload_tokens.tolist() == [5, 0, 3, 4]
     assert np.isnan(c.reward).all()
-    assert src.notes == [
-        "1 turns without tool_ok: success",  # a last turn that names no tool has no call to describe
-        "no task column: every trajectory is its own prompt",
-        "2 trajectories without reward",
-    ]
+    assert src.findings == ["no task column: every trajectory is its own prompt"]
 
 
 def test_required_columns_alone_suffice(tmp_path):
@@ -55,8 +51,7 @@ def test_required_columns_alone_suffice(tmp_path):
     (c,) = drain(src)
     assert c.output_tokens.tolist() == [1, 4]
     assert c.payload_tokens.tolist() == [19, 0]
-    assert "1 turns with 0 output tokens count as 1" in src.notes
-    assert "2 turns have no payload size, so the growth of the next prompt is used" in src.notes
+    assert "1 turns with 0 output tokens count as 1" in src.findings
 
 
 def test_rewritten_history_shortens_the_prefix(tmp_path):
@@ -68,8 +63,8 @@ def test_rewritten_history_shortens_the_prefix(tmp_path):
     assert c.prefix_tokens[1:14:2].tolist() == [110, 110, 108, 100, 100, 60, 40]
     assert c.prefix_tokens[14:].tolist() == [50, 60, 50]
     assert (c.prefix_tokens <= c.prompt_tokens).all()
-    assert any(note.startswith("2 turns whose prompt leaves out") for note in src.notes)
-    assert any(note.startswith("3 turns whose prompt was compacted") for note in src.notes)
+    assert any(note.startswith("2 turns whose prompt leaves out") for note in src.findings)
+    assert any(note.startswith("3 turns whose prompt was compacted") for note in src.findings)
 
 
 @pytest.mark.parametrize(
@@ -154,7 +149,7 @@ def test_rewards_and_tasks_from_the_table_beside(tmp_path):
     assert c.prompt_id.tolist() == [0, 0]
     (tmp_path / "other.csv").write_text("trajectory_id,reward\na,-0.5\n")
     (c,) = drain(source(tmp_path, BASIC, trajectories_path="other.csv"))
-    assert np.array_equal(c.reward, [np.nan, -0.5], equal_nan=True)
+    assert c.reward.tolist() == [-0.5, -0.5]  # The missing one is drawn from the others.
 
 
 @needs_data

@@ -8,6 +8,7 @@ import pytest
 
 import sim
 from libra.core.errors import UserError
+from libra.core.findings import with_code
 from libra.workloads.formats.tokens import ESTIMATED, estimated_tokens
 from tests.support.saved_rollouts import write_lines
 
@@ -45,7 +46,7 @@ def run_of(path, **settings):
 
 
 def repairs_of(run):
-    return [each for each in run.warnings if ESTIMATED not in each]
+    return [each for each in run.warnings if not with_code([each], ESTIMATED)]
 
 
 def test_the_last_table_that_trl_logs_twice_counts_once(tmp_path):
@@ -112,14 +113,14 @@ def test_the_calls_of_an_agent_in_areal_s_default_export_are_one_episode(tmp_pat
                 prompt += said + "out " * 40
             episodes.append((len(sizes), sum(sizes)))
         write_lines(tmp_path / f"run/rollout/{version}/{task}.jsonl", rows)
-    played = run_of("run").trajectories
+    played = run_of("run", tool_latency_s=0).trajectories
     assert sorted(zip(played["num_turns"], played["output_tokens"], strict=True)) == sorted(episodes)
 
 
 def test_the_result_says_that_lengths_are_estimated_and_how_to_count_them(tmp_path):
     save_tables(tmp_path / "run", [1, 2])
     (warning,) = run_of("run").warnings
-    assert ESTIMATED in warning
+    assert warning.code == ESTIMATED
     assert "15 %; set workload.tokenizer" in warning
 
 

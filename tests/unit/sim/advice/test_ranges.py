@@ -54,7 +54,7 @@ def test_what_can_dominate_widens_the_range_and_a_flag_is_named(tmp_path, change
 
 
 def test_a_topic_widens_the_range_unless_it_is_known_to_be_minor():
-    topics = sorted({topic for each in FRAMEWORKS for topic in each.NOT_MODELLED})
+    topics = sorted({topic.finding() for each in FRAMEWORKS for topic in each.NOT_MODELLED})
     assert [each for each in topics if not ErrorEstimates(0.0, "").widened([each]).doubts] == [
         "DeepEP",
         "LoRA in the critic",
