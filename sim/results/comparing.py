@@ -11,15 +11,16 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 import pandas as pd
 
 from libra.config.reading.tree import Document, copied
-from libra.core.layouts import gpus_of, name_of
 from libra.core.presenting import warning_lines
 from libra.job.sources.env_table import TASKS, VARIABLES
 from libra.migrations.tree import value_of
 from libra.record.reader import Run
 from libra.record.summary.metrics import METRICS
 from libra.record.summary.text import is_estimate
-from sim.results.data.conditions import job_statement, played_workload, sample_line, setting, setup_parts
+from libra.workloads.environment import EnvironmentWorkload
+from sim.results.data.conditions import job_statement, sample_line, setup_parts
 from sim.results.data.job_differences import job_difference, other_settings
+from sim.results.data.stored_job import job_of
 from sim.results.explaining.explanation import cause
 from sim.results.explaining.summary import wrapped
 from sim.results.judging import LENGTH_TOLERANCE, Work, unequal_work
@@ -177,8 +178,8 @@ def _setup(run: Run) -> dict[str, Any]:
         return {}
     gpus, model, _ = setup_parts(run)
     counts: Counter[str] = Counter()
-    for each in sorted(setting(run, "heterogeneous_rollout.instances", []), key=gpus_of):
-        counts[name_of(each)] += each.get("count", 1)
+    for each in sorted(job_of(run).heterogeneous_rollout.instances, key=lambda each: each.num_gpus):
+        counts[str(each)] += each.count
     replicas = " + ".join(f"{count} x {layout}" for layout, count in counts.items())
     keys = {key: run.config[key] for key in _SETUP_KEYS if run.config.get(key) is not None}
     return {"GPUs": gpus, "model": model, "replicas": replicas, **keys}
@@ -186,7 +187,7 @@ def _setup(run: Run) -> dict[str, Any]:
 
 def _length(run: Run) -> dict[str, str]:
     if is_estimate(run.summary):
-        return {"work of": f"{number(setting(run, 'total_steps'))} train steps"}
+        return {"work of": f"{number(job_of(run).total_steps)} train steps"}
     if steps := run.summary["num_train_steps"]:
         return {"work of": f"{number(steps)} train steps"}
     return {"work of": f"{number(run.summary['num_trajectories'])} trajectories"}
@@ -210,8 +211,13 @@ def _data_differences(base: Run, run: Run) -> list[str]:
 
 def _workload(run: Run, base: Run) -> Mapping[str, Any]:
     if run.manifest.get("world") == "executor":
-        return setting(run, TASKS, {})
-    return played_workload(_with_paths_of(base, run).get("workload", {}))
+        return _task(run)
+    workload: Mapping[str, Any] = _with_paths_of(base, run).get("workload", {})
+    return workload.get("simulated") or workload
+
+
+def _task(run: Run) -> Mapping[str, Any]:
+    return workload.environment if isinstance(workload := job_of(run).workload, EnvironmentWorkload) else {}
 
 
 def _with_paths_of(base: Run, run: Run) -> dict[str, Any]:
@@ -233,7 +239,7 @@ def _has_toy_tasks(run: Run) -> bool:
     """Return whether a real training job ran on generated toy tasks because no dataset was configured."""
     kinds = [row.workload for row in VARIABLES.values() if row.keys == _DATA_PATH]
     is_real = run.manifest.get("world") == "executor"
-    return is_real and setting(run, f"{TASKS}.kind") in kinds and not setting(run, _DATA_PATH)
+    return is_real and _task(run).get("kind") in kinds and not _task(run).get("data_path")
 
 
 def _response_tokens(run: Run) -> float:

@@ -12,7 +12,7 @@ winner is declared in that case. Variants that drop trajectories are still ranke
 the metric counts only trained tokens. A note says if their data differ.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import hypot, isfinite, nan, sqrt
 from statistics import fmean
@@ -20,7 +20,7 @@ from typing import Any, Final, Literal, TypeAlias, cast
 
 import numpy as np
 
-from libra.core.asynchrony import AGE, stored_batches_ahead
+from libra.core.asynchrony import stored_batches_ahead
 from libra.core.ids import EndReason
 from libra.job.findings.margins import TOO_CLOSE, is_timed, least_certain, margin_percent
 from libra.migrations.record import with_estimates
@@ -35,8 +35,12 @@ from libra.record.summary.text import (
     percent,
     trained_shares,
 )
-from sim.results.data.conditions import played_workload, setting
+from libra.workloads.opening import WorkloadConfig
+from libra.workloads.parquet import RunWorkload
+from libra.workloads.request_trace import RequestTraceWorkload
+from libra.workloads.turn_table import TurnTableWorkload
 from sim.results.data.job_differences import same_outcome
+from sim.results.data.stored_job import job_of, played_workload
 from sim.results.labels import number
 from sim.results.stats import DECIDED, Verdict, difference_of_pairs, direction, verdict_of
 from sim.runner.measuring import Measurement
@@ -165,18 +169,14 @@ def seeds_are_copies(pairs: Sequence[tuple[Metrics, Metrics]]) -> bool:
     return len(pairs) > 1 and all(all(map(same_outcome, pairs[0], pair)) for pair in pairs[1:])
 
 
-def copies_warning(workload: Mapping[str, Any]) -> str:
-    """Return a warning that all seeds gave the same run, with advice on making them differ.
-
-    Args:
-        workload: The `workload` section of the config.
-    """
+def copies_warning(workload: WorkloadConfig) -> str:
+    """Return a warning that all seeds gave the same run, with advice on making them differ."""
     played = played_workload(workload)
     fix = "use a workload with more, and more varied, prompts"
-    if played.get("order") == "file":
+    if isinstance(played, TurnTableWorkload | RunWorkload) and played.order == "file":
         section = "workload" if played is workload else "workload.simulated"
         fix = f"to draw from the trace by seed, set {section}.order: sample"
-    elif played.get("path"):
+    elif isinstance(played, TurnTableWorkload | RunWorkload | RequestTraceWorkload):
         fix = "use a trace with more prompts and without arrival times, or a preset"
     return f"every seed gave the same run, so there is no interval and no verdict; {fix}"
 
@@ -265,9 +265,9 @@ class Work:
         num_steps = summary["num_train_steps"]
         if run.manifest.get("world") == "executor" and run.is_full and num_steps:
             num_steps = float(run.train_steps["version"].to_numpy().max())  # Includes earlier attempts.
-        planned = setting(run, "total_steps", 0) if setting(run, "train_gpus") else 0
-        size = num_steps * setting(run, "batch_size", 1) if planned else summary["num_trajectories"]
-        num_trained = summary["num_train_steps"] * setting(run, "batch_size", 1)
+        planned = job_of(run).total_steps if job_of(run).train_gpus else 0
+        size = num_steps * job_of(run).batch_size if planned else summary["num_trajectories"]
+        num_trained = summary["num_train_steps"] * job_of(run).batch_size
         return cls(
             num_trajectories=summary["num_trajectories"],
             num_refused=summary["num_refused_prompts"],
@@ -276,9 +276,9 @@ class Work:
             planned_steps=planned,
             ran_out=run.manifest["exit_reason"] == EndReason.COMPLETED.value and num_steps < planned,
             size=size,
-            metrics=with_estimates(summary, num_trained, setting(run, "n_samples", 1)),
-            has_episodes=setting(run, "workload.kind") == "environment",
-            may_pass_over=stored_batches_ahead(run.config) != setting(run, AGE, 0),
+            metrics=with_estimates(summary, num_trained, job_of(run).n_samples),
+            has_episodes=job_of(run).workload.kind == "environment",
+            may_pass_over=stored_batches_ahead(run.config) != job_of(run).max_head_offpolicyness,
         )
 
 

@@ -175,7 +175,7 @@ class Stages:
         """Compare the winner with the baseline, allowing for the gain's uncertainty range if known."""
         given, best, baseline = found.given, found.winner.confirmed, baseline_name(self.space)
         pairs = [(a.metrics, b.metrics) for a, b in zip(given.measurements, best.measurements, strict=False)]
-        copies = copies_warning(self.space.given.tree()["workload"]) if seeds_are_copies(pairs) else ""
+        copies = copies_warning(self.space.given.experiment.workload) if seeds_are_copies(pairs) else ""
         content = confirm(baseline, given, best, found.across, copies)
         if isinstance(found.winner.setup, GivenSetup):
             content["gain"] = content["comparison"] = _no_gain_message(found, baseline)

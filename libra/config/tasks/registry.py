@@ -20,6 +20,7 @@ from libra.config.tasks.questions import (
 )
 from libra.config.validate import validate
 from libra.core.errors import UserError
+from libra.workloads.environment import EnvironmentWorkload
 
 TaskConfig: TypeAlias = (
     AgentConfig
@@ -80,9 +81,9 @@ def merged(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, A
     return found
 
 
-def stored_task(workload: Mapping[str, Any]) -> TaskConfig | None:
+def stored_task(workload: object) -> TaskConfig | None:
     """Return the built-in task settings in a run's saved workload, or None if they are absent or invalid."""
-    settings: Mapping[str, Any] = workload.get("environment") or {}
+    settings = workload.environment if isinstance(workload, EnvironmentWorkload) else {}
     with suppress(UserError):
         return task_config(settings, Document()) if settings.get("kind") in TASK_CONFIGS else None
     return None

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from operator import attrgetter
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from libra.core.names import listed
 from libra.cost.hardware import find_gpu
@@ -13,6 +12,11 @@ from libra.job.findings.margins import describe_error, least_certain
 from libra.job.findings.statement import PLACEMENT, job_lines, placement_of
 from libra.job.loading.profiles import VERSIONS
 from libra.migrations.record import cost_methods_of
+from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.mix import MixWorkload
+from libra.workloads.opening import WorkloadConfig
+from libra.workloads.synthetic import PresetWorkload
+from sim.results.data.stored_job import job_of, played_workload
 
 if TYPE_CHECKING:  # This loads pandas, which would delay error messages.
     from libra.config.schema import ExperimentConfig
@@ -24,20 +28,7 @@ _METHODS: Final = {
     "table": "from a table (operator-level estimates, not calibrated)",
     "analytic": "analytic (datasheet and model shape, not calibrated)",
 }
-_PROFILE, _IMPLEMENTATION = "cost.profile", "trainer.implementation"
 _ENGINE_FACTORS: Final = "cost.rollout.step_time_factors"
-_FACTORS: Final[Mapping[str, object]] = {_ENGINE_FACTORS: {}, "cost.train.time_factor": 1}
-"""The config keys that scale modelled times, with their neutral values."""
-
-
-def setting(run: Run, path: str, default: Any = None) -> Any:
-    """Return the value at a dotted path in the run's config, or `default`."""
-    value: Any = run.config
-    for key in path.split("."):
-        if not isinstance(value, dict) or key not in value:
-            return default
-        value = cast(dict[str, Any], value)[key]
-    return value
 
 
 def setup_line(runs: Sequence[Run]) -> str:
@@ -46,10 +37,9 @@ def setup_line(runs: Sequence[Run]) -> str:
     if not described:
         return ""
     gpus, model, workload = (_join_with_or(column) for column in zip(*described, strict=True))
-    training = [run for run in runs if setting(run, "train_gpus")]
-    steps, batch = (
-        _join_with_or(str(setting(run, key)) for run in training) for key in ("total_steps", "batch_size")
-    )
+    training = [job for job in map(job_of, runs) if job.train_gpus]
+    steps = _join_with_or(str(job.total_steps) for job in training)
+    batch = _join_with_or(str(job.batch_size) for job in training)
     length = f"{steps} steps of {batch} trajectories" if training else "rollouts only"
     return f"{gpus}; {model}; workload {workload}; {length}"
 
@@ -80,9 +70,9 @@ def chosen_setup_warnings(runs: Sequence[Run]) -> list[str]:
         return [
             f"the planner gave the arms different placements, which is part of their differences; for one, {fix}"
         ]
-    routers = {str(setting(run, "heterogeneous_rollout.scheduling")) for run in runs}
-    layouts = (setting(run, "heterogeneous_rollout.instances", []) for run in runs)
-    if len(routers) > 1 and max(sum(each["count"] for each in layout) for layout in layouts) == 1:
+    routers = {str(job_of(run).heterogeneous_rollout.scheduling) for run in runs}
+    layouts = (job_of(run).heterogeneous_rollout.instances for run in runs)
+    if len(routers) > 1 and max(sum(each.count for each in layout) for layout in layouts) == 1:
         subject = "the planner chose" if placed else "the job has"
         return [f"{subject} a single replica, which leaves a router no choice; for several, {fix}"]
     return []
@@ -100,27 +90,28 @@ def _join_with_or(values: Iterable[str]) -> str:
     return " or ".join(dict.fromkeys(values))
 
 
-def played_workload(workload: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the part of a `workload` config that the simulator uses.
-
-    A training job keeps that part under `simulated`. Other configs are returned whole.
-    """
-    return workload.get("simulated") or workload
-
-
 def setup_parts(run: Run) -> tuple[str, ...]:
     """Return the names of a run's GPUs, model and workload."""
-    gpu = run.config["hardware_config"]
-    num_gpus = setting(run, "cluster.num_nodes", 1) * setting(run, "cluster.gpus_per_node", 1)
-    given = setting(run, "model_arch_config.name") or run.config.get("model_arch_config", "")
-    model = PurePath(given.removesuffix("config.json")).name if isinstance(given, str) else "custom model"
-    keys = ["preset", "path", "environment.kind", "kind"]
+    job = job_of(run)
+    gpu, given = job.hardware_config, job.model_arch_config
+    name = given if isinstance(given, str) else given.get("name")
+    model = PurePath(name.removesuffix("config.json")).name if name else "custom model"
     # A simulation plays a table or a preset in place of the task.
-    if run.manifest.get("world") != "executor":
-        keys = ["simulated.preset", "simulated.path", *keys]
-    names = (setting(run, f"workload.{key}") for key in keys)
-    workload = PurePath(str(next(filter(None, names), ""))).name
-    return f"{num_gpus} x {gpu if isinstance(gpu, str) else find_gpu(gpu).name}", model, workload
+    workload = job.workload if run.manifest.get("world") == "executor" else played_workload(job.workload)
+    gpus = f"{job.cluster.num_gpus} x {gpu if isinstance(gpu, str) else find_gpu(gpu).name}"
+    return gpus, model, PurePath(_name_of(workload)).name
+
+
+def _name_of(workload: WorkloadConfig) -> str:
+    match workload:
+        case PresetWorkload():
+            return workload.preset
+        case EnvironmentWorkload():
+            return str(workload.environment.get("kind", workload.kind))
+        case MixWorkload():
+            return workload.kind
+        case _:
+            return workload.path
 
 
 def cost_methods(run: Run) -> dict[int, str]:
@@ -136,12 +127,8 @@ def costs_line(runs: Sequence[Run]) -> str:
     if not methods:
         fitted = any(run.manifest.get("calibration_id") for run in runs)
         return "costs: measured (fitted to a recorded run)" if fitted else ""
-    training, error = any(setting(run, "train_gpus") for run in runs), largest_error(runs)
-    factors = [
-        key for key, neutral in _FACTORS.items() if any(setting(run, key, neutral) != neutral for run in runs)
-    ]
-    profiles = [_profile(setting(run, _PROFILE), setting(run, _IMPLEMENTATION, "generic")) for run in runs]
-    return _describe(methods, training, error, factors, profiles)
+    jobs = list(map(job_of, runs))
+    return _describe(methods, any(job.train_gpus for job in jobs), largest_error(runs), jobs)
 
 
 def largest_error(runs: Sequence[Run]) -> Mapping[str, Any] | None:
@@ -162,13 +149,7 @@ def describe_costs(
         methods: Pairs of a TP size and the source of its timings, such as "measured".
         error: The expected error, as in a manifest's `cost_error`.
     """
-    factors = [
-        key
-        for key, neutral in _FACTORS.items()
-        if any(attrgetter(key)(each) != neutral for each in experiments)
-    ]
-    profiles = [_profile(*attrgetter(_PROFILE, _IMPLEMENTATION)(each)) for each in experiments]
-    return _describe(methods, True, error, factors, profiles)
+    return _describe(methods, True, error, experiments)
 
 
 def _profile(named: str | None, implementation: str) -> str:
@@ -185,9 +166,14 @@ def _describe(
     methods: Iterable[tuple[int, str]],
     training: bool,
     error: Mapping[str, Any] | None,
-    factors: Sequence[str],
-    profiles: Sequence[str],
+    jobs: Sequence[ExperimentConfig],
 ) -> str:
+    scales = {
+        _ENGINE_FACTORS: any(job.cost.rollout.step_time_factors for job in jobs),
+        "cost.train.time_factor": any(job.cost.train.time_factor != 1 for job in jobs),
+    }
+    factors = [key for key, is_scaled in scales.items() if is_scaled]
+    profiles = [_profile(job.cost.profile, job.trainer.implementation) for job in jobs]
     tp_sizes: dict[str, list[str]] = {}
     for tp, method in sorted(set(methods)):
         tp_sizes.setdefault(_METHODS.get(method, method), []).append(str(tp))

@@ -14,7 +14,7 @@ from libra.job.policies.sections import SECTIONS, kind_key
 from libra.migrations import findings
 from libra.policies.registry import Role
 from libra.record.reader import Run
-from sim.results.data.conditions import setting
+from sim.results.data.stored_job import job_of
 
 Config: TypeAlias = Mapping[str, Any]
 """A resolved config, as stored in a run's record."""
@@ -47,20 +47,6 @@ _MAX_SETTINGS_SHOWN: Final = 6
 NEVER_ACTED: Final = "never acted"
 OUTCOME: Final = ("makespan_s", "gpu_time_s", "output_tokens", "ttft_mean_s", "turn_latency_p95_s", "step_s")
 _DROPS: Final = ("num_dropped",)
-_EFFECTS: Final = (
-    ("policies.training.on_stale", "drop", _DROPS, "no group became too stale"),
-    ("policies.training.on_stale", "drop_finished", _DROPS, "no group became too stale"),
-    ("policies.training.dynamic_sampling", True, _DROPS, "no group had equal rewards"),
-    ("policies.admission.surplus", "drop", _DROPS, "no group was surplus"),
-    (
-        "heterogeneous_rollout.engine.kv_transfer",
-        "copy",
-        ("num_kv_migrations", "num_failed_migrations"),
-        "the router copied no KV cache",
-    ),
-    ("global_resource_planner.elastic_hybrid_planning_enabled", True, ("gpu_lent_share",), "no GPU was lent"),
-)
-"""Tuples of a config key, its enabling value, the metrics that stay 0 unless it triggers, and an explanation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,11 +161,45 @@ def _format_value(value: object) -> str:
 
 def unused_settings(runs: Sequence[Run]) -> Iterator[str]:
     """Yield a warning for each enabled setting that never triggered on any seed of an experiment."""
-    for key, value, metrics, meaning in _EFFECTS:
-        if setting(runs[0], key) == value and all(
-            run.summary.get(name) == 0 for run in runs for name in metrics
-        ):
-            yield f"{key}: {str(value).lower()} {NEVER_ACTED}, because {meaning}"
+    job = job_of(runs[0])
+    training, admission = job.policies.training, job.policies.admission
+    on_stale, copies = training.get("on_stale"), ("num_kv_migrations", "num_failed_migrations")
+    # Each row has whether a setting is on, its text, the metrics that stay 0 unless it acts, and why they may.
+    effects = (
+        (
+            on_stale in ("drop", "drop_finished"),
+            f"policies.training.on_stale: {on_stale}",
+            _DROPS,
+            "no group became too stale",
+        ),
+        (
+            training.get("dynamic_sampling"),
+            "policies.training.dynamic_sampling: true",
+            _DROPS,
+            "no group had equal rewards",
+        ),
+        (
+            admission.get("surplus") == "drop",
+            "policies.admission.surplus: drop",
+            _DROPS,
+            "no group was surplus",
+        ),
+        (
+            job.heterogeneous_rollout.engine.kv_transfer == "copy",
+            "heterogeneous_rollout.engine.kv_transfer: copy",
+            copies,
+            "the router copied no KV cache",
+        ),
+        (
+            job.global_resource_planner.elastic_hybrid_planning_enabled,
+            f"{_PLANNER}elastic_hybrid_planning_enabled: true",
+            ("gpu_lent_share",),
+            "no GPU was lent",
+        ),
+    )
+    for is_on, setting, metrics, meaning in effects:
+        if is_on and all(run.summary.get(name) == 0 for run in runs for name in metrics):
+            yield f"{setting} {NEVER_ACTED}, because {meaning}"
 
 
 def same_outcome(first: Mapping[str, float], second: Mapping[str, float]) -> bool:

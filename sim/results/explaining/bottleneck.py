@@ -21,8 +21,11 @@ from libra.job.deriving.episodes import slot_keys
 from libra.record.reader import Run
 from libra.record.summary.definitions import TP_SIZES
 from libra.record.summary.text import percent
-from libra.workloads.mix import SOURCES, under_source
-from sim.results.data.conditions import setting
+from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.job_load import EpisodeSlots
+from libra.workloads.mix import MixWorkload, under_source
+from libra.workloads.request_trace import RequestTraceWorkload
+from sim.results.data.stored_job import executor_of, job_of, workload_of
 
 _LARGE_SHARE: Final = 0.2
 """The minimum fraction of time at which an overhead counts as a bottleneck."""
@@ -109,7 +112,7 @@ def find_bottleneck(metrics: Mapping[str, float], run: Run) -> Bottleneck | None
 
 def _stage_bottlenecks(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
     """Yield the slower stage, training or rollout, as a candidate for the run's bottleneck."""
-    if not setting(run, "train_gpus"):
+    if not job_of(run).train_gpus:
         lost = max(0.0, metrics["gpu_rollout_wait_share"], metrics["gpu_recompute_share"])
         yield lost, _rollout(metrics, run, "Rollout is slow")
         return
@@ -119,15 +122,15 @@ def _stage_bottlenecks(metrics: Mapping[str, float], run: Run) -> Iterator[_Caus
     waited = waiting - max(0.0, _sync_share(metrics) - _step_fraction(metrics, "step_publish_s"))
     # Under colocation, replicas must sleep to free their GPUs for the trainer, and an evaluation delays that.
     # Otherwise it delays the end of a train step.
-    if setting(run, "colocate"):
+    if job_of(run).colocate:
         waited -= _evaluation_wait_share(metrics)
     else:
         busy -= _evaluation_wait_share(metrics)
-    takes_turns = setting(run, "colocate") or not stored_batches_ahead(run.config)
+    takes_turns = job_of(run).colocate or not stored_batches_ahead(run.config)
     if busy >= (min(waited, _BUSY_SHARE) if takes_turns else _BUSY_SHARE):
         yield assigned * busy, _trainer(busy, run)
     elif waiting == waiting:
-        lead = "Rollout takes" if setting(run, "colocate") else "The trainer waits for rollouts"
+        lead = "Rollout takes" if job_of(run).colocate else "The trainer waits for rollouts"
         yield assigned * waited, _rollout(metrics, run, f"{lead} {percent(waiting)} of the time")
 
 
@@ -140,7 +143,7 @@ def _evaluation(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
     if (held := _evaluation_wait_share(metrics)) < _LARGE_SHARE:
         return
     cause = f"The run waits for evaluations {percent(held)} of the time"
-    interval = setting(run, "workload.evaluation.interval_steps") or setting(run, EVALUATION_INTERVAL, 0)
+    interval = _evaluation_interval(run)
     settings = {EVALUATION_INTERVAL: 2 * interval} if interval else {}
     # Evaluations also take engine capacity from rollouts, so their whole duration counts.
     share = metrics["evaluation_s"] / metrics["makespan_s"]
@@ -162,23 +165,21 @@ def _overheads(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
     if unassigned >= _LARGE_SHARE:
         cause = f"{percent(unassigned)} of the GPU time belongs to neither the trainer nor a live replica"
         yield unassigned, Bottleneck("unassigned", cause, advice=f"more replicas in {_ROLLOUT}.instances")
-    interval = 2 * setting(run, "sync_interval", 1)
+    interval = 2 * job_of(run).sync_interval
     may_wait = (
-        not setting(run, "colocate")
-        and interval <= min(stored_batches_ahead(run.config), setting(run, _STALENESS, 0)) + 1
+        not job_of(run).colocate
+        and interval <= min(stored_batches_ahead(run.config), job_of(run).max_head_offpolicyness) + 1
     )
     less_often = ({"sync_interval": interval},) if may_wait else ()
     share = max(sync + moving, _sync_share(metrics) * (1 - unassigned))
-    is_slow_disk = (
-        setting(run, "cost.sync.mode") == "disk" and _step_fraction(metrics, "sync_s") >= _DISK_SHARE
-    )
+    is_slow_disk = job_of(run).cost.sync.mode == "disk" and _step_fraction(metrics, "sync_s") >= _DISK_SHARE
     if is_slow_disk and not moving > sync:
-        key = REAL_SYNC_MODE if setting(run, "trainer.implementation") == "libra" else "cost.sync.mode"
+        key = REAL_SYNC_MODE if job_of(run).trainer.implementation == "libra" else "cost.sync.mode"
         cause = f"Weight sync through the disk takes {metrics['sync_s']:,.1f} s a version"
         yield share, Bottleneck("sync", cause, {key: "direct"}, alternatives=less_often)
     elif share >= _LARGE_SHARE:
         cause = f"Weight sync and transitions take {percent(share)} of the GPU time, with the waits for them"
-        if moving > sync and not setting(run, "colocate"):
+        if moving > sync and not job_of(run).colocate:
             yield share, _transitions(metrics, run, cause)
         elif may_wait:
             yield share, Bottleneck("sync", cause, {"sync_interval": interval})
@@ -192,14 +193,14 @@ def _transitions(metrics: Mapping[str, float], run: Run, cause: str) -> Bottlene
     The suggestion depends on what triggered the reallocations. Raising the planner's minimum gain does not
     affect a forced plan, nor the lending of replicas to the trainer, which has its own threshold.
     """
-    if setting(run, f"{_PLANNER}.force_runtime_reconfigure"):
+    if job_of(run).global_resource_planner.force_runtime_reconfigure:
         advice = "more total_steps to spread the forced change over"
         return Bottleneck("transitions", cause, {f"{_PLANNER}.force_runtime_reconfigure": False}, advice)
-    if setting(run, f"{_PLANNER}.enabled") and metrics["num_plan_changes"] != 0:
+    if job_of(run).global_resource_planner.enabled and metrics["num_plan_changes"] != 0:
         advice = f"a higher {_PLANNER}.min_gain_ratio"
-    elif not setting(run, f"{_PLANNER}.elastic_hybrid_planning_enabled"):
+    elif not job_of(run).global_resource_planner.elastic_hybrid_planning_enabled:
         advice = "more total_steps, or finding out why replicas restarted"
-    elif setting(run, f"{_PLANNER}.elastic_hybrid_rule") == "published":
+    elif job_of(run).global_resource_planner.elastic_hybrid_rule == "published":
         return Bottleneck("transitions", cause, {f"{_PLANNER}.elastic_hybrid_rule": "paying"})
     else:
         advice = f"a higher {_PLANNER}.elastic_hybrid_min_gain_ratio"
@@ -209,16 +210,14 @@ def _transitions(metrics: Mapping[str, float], run: Run, cause: str) -> Bottlene
 def _trainer(busy: float, run: Run) -> Bottleneck:
     cause = f"Training is the limit: the trainer computes {percent(busy)} of the time"
     recompute = (
-        {}
-        if setting(run, "trainer.recompute") in ("selective", "none")
-        else {"trainer.recompute": "selective"}
+        {} if job_of(run).trainer.recompute in ("selective", "none") else {"trainer.recompute": "selective"}
     )
-    if setting(run, "colocate"):
+    if job_of(run).colocate:
         return Bottleneck("trainer", cause, recompute, "more GPUs")
-    if not setting(run, f"{_PLANNER}.enabled"):
+    if not job_of(run).global_resource_planner.enabled:
         planned = {f"{_PLANNER}.enabled": True, f"{_PLANNER}.initial_allocation_strategy": "grp"}
         return Bottleneck("trainer", cause, planned, "more train_gpus")
-    if not setting(run, f"{_PLANNER}.elastic_hybrid_planning_enabled"):
+    if not job_of(run).global_resource_planner.elastic_hybrid_planning_enabled:
         return Bottleneck("trainer", cause, {f"{_PLANNER}.elastic_hybrid_planning_enabled": True})
     return Bottleneck("trainer", cause, recompute, "more GPUs")
 
@@ -252,33 +251,29 @@ def _engine_bottleneck(metrics: Mapping[str, float], run: Run, lead: str) -> Bot
         return _recompute(
             metrics, run, f"{lead} because {percent(recompute)} of generation recomputes context"
         )
-    cap, batch = setting(run, _CAP, 0), metrics["decode_batch_mean"]
-    window = min(stored_batches_ahead(run.config) + 1, metrics["num_train_steps"]) * setting(
-        run, "batch_size", 0
-    )
+    cap, batch = job_of(run).max_concurrent_rollouts, metrics["decode_batch_mean"]
+    window = min(stored_batches_ahead(run.config) + 1, metrics["num_train_steps"]) * job_of(run).batch_size
     at_cap = metrics["in_flight_mean"] >= _BUSY_SHARE * cap
-    ranks = max((each.get("dp", 1) for each in setting(run, f"{_ROLLOUT}.instances", [])), default=1)
-    is_full = batch >= 0.5 * ranks * setting(run, f"{_ROLLOUT}.engine.max_num_seqs", nan) or prefill >= 0.5
+    ranks = max((each.dp for each in job_of(run).heterogeneous_rollout.instances), default=1)
+    is_full = batch >= 0.5 * ranks * job_of(run).heterogeneous_rollout.engine.max_num_seqs or prefill >= 0.5
     if is_full and metrics["rollout_busy_share"] >= _BUSY_SHARE:
         cause = f"the engines are saturated ({batch:.0f} sequences a step, {percent(prefill)} prefill)"
         return Bottleneck("engines", f"{lead} because {cause}", advice=f"more GPUs in {_ROLLOUT}.instances")
-    if at_cap and (not setting(run, "train_gpus") or cap < window):
+    if at_cap and (not job_of(run).train_gpus or cap < window):
         # Real runs do not record the decode batch size.
         room = " while the engines have room" * (batch == batch and not is_full)
         cause = f"{lead} {'because' if room else 'while'} admission holds it at {cap:,} trajectories{room}"
         return Bottleneck("concurrency", cause, {_CAP: 2 * cap})
     if found := _imbalance(metrics, run, lead):
         return found
-    if setting(run, "workload.kind") == "requests":
+    if isinstance(workload := job_of(run).workload, RequestTraceWorkload):
         cause = f"The engines keep up with the arrivals (busy {percent(metrics['rollout_busy_share'])} of the time)"
-        return Bottleneck(
-            "arrivals", cause, {"workload.rate_scale": 2 * setting(run, "workload.rate_scale", 1)}
-        )
+        return Bottleneck("arrivals", cause, {"workload.rate_scale": 2 * workload.rate_scale})
     return _tail(metrics, run, lead, at_cap)
 
 
 def _recompute(metrics: Mapping[str, float], run: Run, cause: str) -> Bottleneck:
-    if not setting(run, f"{_ROLLOUT}.engine.enable_prefix_caching", True):
+    if not job_of(run).heterogeneous_rollout.engine.enable_prefix_caching:
         return Bottleneck("recompute", cause, {f"{_ROLLOUT}.engine.enable_prefix_caching": True})
     if metrics["migration_recomputed_tokens"] > 0.5 * (
         metrics["lost_prefix_tokens"] + metrics["recomputed_tokens"]
@@ -287,14 +282,22 @@ def _recompute(metrics: Mapping[str, float], run: Run, cause: str) -> Bottleneck
         return Bottleneck(
             "migration", f"{cause} after changes of replica", copies, "a router that migrates less"
         )
-    is_default = setting(run, _ADMISSION, DEFAULT_KINDS["admission"]) == DEFAULT_KINDS["admission"]
-    remedy: dict[str, Any] = {_CAP: max(1, int(min(setting(run, _CAP, 1), metrics["in_flight_mean"]) / 2))}
+    is_default = (
+        job_of(run).policies.admission.get("kind", DEFAULT_KINDS["admission"]) == DEFAULT_KINDS["admission"]
+    )
+    remedy: dict[str, Any] = {
+        _CAP: max(1, int(min(job_of(run).max_concurrent_rollouts, metrics["in_flight_mean"]) / 2))
+    }
     if is_default and metrics["num_turns"] >= 2 * metrics["num_finished"]:
         remedy = {_ADMISSION: "kv_aware"}
-    keep = {} if setting(run, "colocate") or setting(run, _KEEP) else {_KEEP: True}
+    keep = (
+        {}
+        if job_of(run).colocate or job_of(run).heterogeneous_rollout.engine.keep_prefix_cache_on_load
+        else {_KEEP: True}
+    )
     # A weight load preempts each in-flight turn once, so only extra preemptions indicate a full cache.
     by_loads = metrics["num_train_steps"] * metrics["in_flight_mean"] if keep else 0
-    if metrics["num_preemptions"] > by_loads or not setting(run, "train_gpus"):
+    if metrics["num_preemptions"] > by_loads or not job_of(run).train_gpus:
         return Bottleneck("kv_cache", f"{cause} that the KV cache could not keep", remedy)
     cause += " that was evicted or flushed by weight loads"
     return Bottleneck("recompute", cause, keep, f"a lower {_CAP}", (remedy,) if keep else ())
@@ -306,7 +309,7 @@ def _imbalance(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck 
     if (
         len(busy) < 2
         or busy[0][1] - busy[-1][1] < 0.1
-        or setting(run, f"{key}.scheduler_type") == "cmlfq_cost"
+        or job_of(run).heterogeneous_rollout.scheduling.get("scheduler_type") == "cmlfq_cost"
     ):
         return None
     (small, high), (large, low) = busy[0], busy[-1]
@@ -324,7 +327,7 @@ def _tail(metrics: Mapping[str, float], run: Run, lead: str, at_cap: bool) -> Bo
     def because(reason: str) -> str:
         return f"{lead} because {reason} ({use})" if has_tail else f"{lead} ({use})"
 
-    if not setting(run, "train_gpus"):
+    if not job_of(run).train_gpus:
         advice = (
             "shorter tool calls or more trajectories"
             if idle >= 0.5
@@ -335,11 +338,11 @@ def _tail(metrics: Mapping[str, float], run: Run, lead: str, at_cap: bool) -> Bo
     if staleness + 1 >= metrics["num_train_steps"]:  # The staleness bound was never reached.
         cause = because("the run is as long as its longest trajectories")
         return Bottleneck("tail", cause, advice=f"a larger tp in {_ROLLOUT}.instances, or more total_steps")
-    settings = {_STALENESS: staleness + 1} if setting(run, _STALENESS, 0) <= staleness else {}
-    if setting(run, AHEAD) is not None:
+    settings = {_STALENESS: staleness + 1} if job_of(run).max_head_offpolicyness <= staleness else {}
+    if job_of(run).max_batches_ahead is not None:
         settings[AHEAD] = staleness + 1
     if at_cap:
-        settings[_CAP] = max(setting(run, _CAP), (staleness + 2) * setting(run, "batch_size"))
+        settings[_CAP] = max(job_of(run).max_concurrent_rollouts, (staleness + 2) * job_of(run).batch_size)
     return Bottleneck("staleness", because("long trajectories hold up the staleness window"), settings)
 
 
@@ -348,7 +351,7 @@ def _has_tail(metrics: Mapping[str, float], run: Run) -> bool:
 
     Lengths are not checked if the run was recorded only as a summary.
     """
-    if not metrics["step_tail_share" if setting(run, "train_gpus") else "tail_share"] > _TAIL_SHARE:
+    if not metrics["step_tail_share" if job_of(run).train_gpus else "tail_share"] > _TAIL_SHARE:
         return False
     if not run.is_full:
         return True
@@ -366,24 +369,23 @@ def slot_cause(metrics: Mapping[str, float], run: Run) -> Bottleneck | None:
     if not of_calls + of_rewards >= _SLOT_SHARE:
         return None
     source = _waiting_source(run)
-    workload: Mapping[str, Any] = setting(run, under_source("workload", source))
-    slots: Mapping[str, Any] = workload.get("slots") or {}
-    is_shared = bool(slots.get("rewards_are_calls"))
+    workload = workload_of(run, source)
+    slots = (None if isinstance(workload, RequestTraceWorkload) else workload.slots) or EpisodeSlots()
+    is_shared = slots.rewards_are_calls
     is_judge = not is_shared and of_rewards > of_calls
     share = of_calls + of_rewards if is_shared else max(of_calls, of_rewards)
     waiting = f"{_subject(run)} spend {percent(share)} of their time waiting for"
     own_keys = slot_keys(stored_task(workload))
     keys = {name: under_source(key, source) for name, key in own_keys.items()}
     where = source and f" in the source {source}"
-    if slots.get("calls_per_s") and not is_judge:
-        per_s: float = slots["calls_per_s"]
+    if (per_s := slots.calls_per_s) and not is_judge:
         # Without queueing, trajectories finish sooner, and by Little's law the call rate rises in proportion.
         rate = ceil(per_s * max(2, 1 / max(0.01, 1 - of_calls)))
         reason = f"{waiting} the limit of {per_s:g} tool calls a second{where}; about {rate:,} would end that"
         return Bottleneck("slots", reason, {keys["calls_per_s"]: rate})
-    num_nodes = setting(run, "cluster.num_nodes", 1)
+    num_nodes = job_of(run).cluster.num_nodes
     nodes = {"rewards": 1} if is_judge else {"calls": 1, "calls_per_node": num_nodes}
-    limits = {name: slots[name] * count for name, count in nodes.items() if slots.get(name)}
+    limits = {name: most * count for name, count in nodes.items() if (most := getattr(slots, name))}
     present = min(limits.values(), default=0)
     needed = _slots_needed(run, calls=not is_judge, rewards=is_judge or is_shared)
     needed = needed if needed > present else min(2 * present, _max_in_flight(run))
@@ -398,13 +400,19 @@ def slot_cause(metrics: Mapping[str, float], run: Run) -> Bottleneck | None:
     return Bottleneck("judge_slots" if is_judge else "slots", reason, settings, "a service with more slots")
 
 
+def _evaluation_interval(run: Run) -> int:
+    workload = job_of(run).workload
+    load = workload.evaluation if isinstance(workload, EnvironmentWorkload) else None
+    return (load.interval_steps if load else 0) or executor_of(run).evaluation.interval_steps
+
+
 def _waiting_source(run: Run) -> str:
     """Return the source of a mix that waited longest for slots of its own, or "" for the job's shared slots.
 
     A run without a full record has no waits, so its first source with slots counts.
     """
-    sources: Mapping[str, Any] = setting(run, SOURCES) or {}
-    seconds = {name: 0.0 for name, each in sources.items() if each["workload"].get("slots")}
+    sources = mix.sources if isinstance(mix := job_of(run).workload, MixWorkload) else {}
+    seconds = {name: 0.0 for name, each in sources.items() if each.workload.slots}
     if seconds and run.is_full:
         source_of = dict(_rows(run, "trajectories", "trajectory_id", "data_source"))
         seconds[""] = 0.0
@@ -425,7 +433,7 @@ def own_time_cause(metrics: Mapping[str, float], run: Run) -> Bottleneck | None:
     part = max(shares, key=shares.__getitem__)
     spend = f"{_subject(run)} spend {percent(shares[part])} of their time"
     if part == "start":
-        settings = {} if setting(run, _AHEAD) else {_AHEAD: True}
+        settings = {} if job_of(run).start_ahead.enabled else {_AHEAD: True}
         return Bottleneck("start", f"{spend} waiting for their sandboxes to start", settings, "faster starts")
     if part == "reward":
         return Bottleneck(
@@ -438,7 +446,7 @@ def own_time_cause(metrics: Mapping[str, float], run: Run) -> Bottleneck | None:
 
 
 def _subject(run: Run) -> str:
-    return "the steps' stragglers" if setting(run, "train_gpus") else "trajectories"
+    return "the steps' stragglers" if job_of(run).train_gpus else "trajectories"
 
 
 def _slowest_tool(run: Run) -> str:
@@ -476,11 +484,11 @@ def _rows(run: Run, table: str, *names: str, only: Collection[int] = ()) -> Iter
 
 
 def _max_in_flight(run: Run) -> int:
-    most: int = setting(run, "max_concurrent_rollouts", 1)
-    if not setting(run, "train_gpus"):
+    most: int = job_of(run).max_concurrent_rollouts
+    if not job_of(run).train_gpus:
         return most
-    batches = min(stored_batches_ahead(run.config) + 1, setting(run, "total_steps", 1))
-    return min(most, ceil(batches * setting(run, "batch_size", 1)))
+    batches = min(stored_batches_ahead(run.config) + 1, job_of(run).total_steps)
+    return min(most, ceil(batches * job_of(run).batch_size))
 
 
 def _slots_needed(run: Run, *, calls: bool, rewards: bool) -> int:

@@ -31,7 +31,8 @@ from libra.record.learning import (
     read_curve,
 )
 from libra.record.reader import Run
-from sim.results.data.conditions import setting, setup_line
+from sim.results.data.conditions import setup_line
+from sim.results.data.stored_job import job_of
 from sim.results.explaining.explanation import mean_bottleneck
 from sim.results.explaining.summary import ending_of, run_warnings, wrapped
 from sim.results.text import columns_of_text
@@ -77,7 +78,7 @@ class Learning:
         if self.evaluations and (baseline := self.evaluations[-1].get("baseline_reward")) is not None:
             found["evaluation reward"] += f"; ignoring the question earns {baseline:.3f}"
         found["evaluation by source"] = describe_sources(curve[-1]) if curve else ""
-        done, total = self.steps[-1]["version"] if self.steps else 0, setting(self.run, "total_steps", 0)
+        done, total = self.steps[-1]["version"] if self.steps else 0, job_of(self.run).total_steps
         found["progress"] = f"{done:,} of {total:,} steps"
         if (step_s := self.run.summary.get("step_s", 0.0)) > 0:
             found["progress"] += f" at {duration(step_s)} a step"

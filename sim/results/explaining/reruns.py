@@ -29,9 +29,12 @@ from libra.record.summary.text import describe_hours, is_estimate
 from libra.record.trajectory_history import read_given
 from libra.system import atomic
 from libra.usercode.classes import without_user_code
-from libra.workloads.mix import SOURCES, under_source
+from libra.workloads.mix import MixWorkload, under_source
+from libra.workloads.request_trace import RequestTraceWorkload
+from libra.workloads.synthetic import PresetWorkload
+from libra.workloads.turn_table import TurnTableWorkload
 from sim.backend.config import SimConfig
-from sim.results.data.conditions import setting
+from sim.results.data.stored_job import job_of, played_workload, workload_of
 from sim.results.explaining.bottleneck import EVALUATION_INTERVAL, REAL_SYNC_MODE, Bottleneck
 from sim.results.judging import judge
 from sim.runner.estimating import fewest_steps, reason_for_whole
@@ -48,17 +51,17 @@ twice, with and without a change.
 
 def first_prompts(run: Run) -> dict[str, Any]:
     """Return overrides that limit a long rollout-only run to its first prompts, or {} if that does not apply."""
-    if setting(run, "train_gpus"):
+    job = job_of(run)
+    count, played = max(_MIN_TRAJECTORIES, 8 * job.max_concurrent_rollouts), played_workload(job.workload)
+    if job.train_gpus or run.summary["num_trajectories"] <= 2 * count:
         return {}
-    count = max(_MIN_TRAJECTORIES, 8 * setting(run, "max_concurrent_rollouts"))
-    block = "workload.simulated" if setting(run, "workload.kind") == "environment" else "workload"
-    kind = setting(run, f"{block}.kind")
-    if run.summary["num_trajectories"] <= 2 * count or kind in ("run", "mix"):
+    if isinstance(played, PresetWorkload):
+        key, size, given = "num_prompts", -(-count // job.n_samples), played.num_prompts
+    elif isinstance(played, TurnTableWorkload | RequestTraceWorkload):
+        key, size, given = "limit", count, played.limit
+    else:
         return {}
-    key, size = (
-        ("num_prompts", -(-count // setting(run, "n_samples"))) if kind == "preset" else ("limit", count)
-    )
-    size = min(size, setting(run, f"{block}.{key}") or size)
+    block, size = "workload" if played is job.workload else "workload.simulated", min(size, given or size)
     return {f"{block}.{key}": size, f"{block}.num_epochs": 1}
 
 
@@ -72,8 +75,8 @@ def variant(run: Run, settings: Mapping[str, Any]) -> Resolved:
             document.remove(key)
     # A record has no `executor` block, so replace the executor's keys with the keys derived from them.
     derived = {REAL_SYNC_MODE: SYNC_MODE, EVALUATION_INTERVAL: f"{EVALUATION}.interval_steps"}
-    for source in setting(run, SOURCES) or [""]:
-        for name, key in slot_keys(stored_task(setting(run, under_source("workload", source)))).items():
+    for source in mix.sources if isinstance(mix := job_of(run).workload, MixWorkload) else [""]:
+        for name, key in slot_keys(stored_task(workload_of(run, source))).items():
             derived[under_source(key, source)] = under_source(f"{SLOTS}.{name}", source)
     shared = {derived.get(key, key): value for key, value in settings.items()}
     apply_overrides(document, shared, "the hint")
@@ -151,7 +154,7 @@ def _first_gain(suggestions: list[dict[str, Any]], run: Run) -> tuple[dict[str, 
     for settings in suggestions:
         if (after := rerun(run, settings)).error:  # For example, the setting needs too much memory.
             continue
-        speed = judge([(before, after)], headline(bool(setting(run, "train_gpus"))))
+        speed = judge([(before, after)], headline(bool(job_of(run).train_gpus)))
         if speed.is_gain and judge([(before, after)], "job_hours").is_gain:
             remarks = [
                 *_remarks(run, after),

@@ -10,8 +10,9 @@ from libra.record.reader import Run
 from libra.record.summary.changes import counted, describe_changes, saved_or_cost
 from libra.record.summary.definitions import METRICS
 from libra.record.summary.text import describe_data, describe_duration, is_estimate
-from sim.results.data.conditions import costs_line, job_statement, setting, setup_line
+from sim.results.data.conditions import costs_line, job_statement, setup_line
 from sim.results.data.job_differences import unused_settings
+from sim.results.data.stored_job import job_of
 from sim.results.explaining.explanation import mean_bottleneck
 from sim.results.judging import Work, work_warnings
 from sim.results.labels import number
@@ -42,9 +43,9 @@ def duration_line(runs: Sequence[Run]) -> str:
 
 
 def _work(run: Run) -> str:
-    if not setting(run, "train_gpus"):
+    if not job_of(run).train_gpus:
         return f"{number(run.summary['num_finished'])} trajectories"
-    steps = setting(run, "total_steps") if is_estimate(run.summary) else run.summary["num_train_steps"]
+    steps = job_of(run).total_steps if is_estimate(run.summary) else run.summary["num_train_steps"]
     return f"{number(steps)} train steps"
 
 
@@ -56,8 +57,8 @@ def conclusion_lines(run: Run) -> list[str]:
     if (outside_s := summary["evaluation_outside_s"]) > 0:
         verb = "of which" if summary["job_hours"] >= 0 else "besides which"
         lines[0] += f", {verb} the first and the last evaluation take {number(outside_s)} s"
-    if setting(run, "train_gpus") and summary["num_train_steps"]:
-        sync = f"{setting(run, 'cost.sync.mode')} weight sync".replace("none weight", "no weight")
+    if job_of(run).train_gpus and summary["num_train_steps"]:
+        sync = f"{job_of(run).cost.sync.mode} weight sync".replace("none weight", "no weight")
         speed = (
             f"{number(summary['step_s'])} s, at {number(summary['trained_tokens_per_s'])} trained tokens/s"
         )
@@ -87,7 +88,7 @@ def _data_lines(run: Run) -> list[str]:
 
 def main_metric_lines(run: Run) -> list[str]:
     """Return formatted lines for only the run's headline metrics."""
-    names = _TRAINING_METRICS if setting(run, "train_gpus") else _ROLLOUT_METRICS
+    names = _TRAINING_METRICS if job_of(run).train_gpus else _ROLLOUT_METRICS
     if is_estimate(run.summary):
         names = ("job_hours", *names[1:])
     return [line for line in metric_lines(run) if line.split()[0] in names]

@@ -24,7 +24,6 @@ from sim.results.compared_sweep import JudgedSweep
 from sim.results.data.conditions import (
     chosen_setup_warnings,
     mixed_cost_warnings,
-    setting,
 )
 from sim.results.data.job_differences import (
     NEVER_ACTED,
@@ -35,6 +34,7 @@ from sim.results.data.job_differences import (
     stored_warnings,
     unused_settings,
 )
+from sim.results.data.stored_job import job_of
 from sim.results.data.sweep import RunT
 from sim.results.data.sweep_files import points_in_order
 from sim.results.explaining import explanation
@@ -92,7 +92,7 @@ class ExplainedSweep(JudgedSweep[RunT]):
         copied = [arm for baseline, arm in pairs if self.seeds_are_copies(baseline, arm)]
         if not copied:
             return []
-        line = copies_warning(setting(self._records(copied[0])[0], "workload", {}))
+        line = copies_warning(job_of(self._records(copied[0])[0]).workload)
         names = [", ".join(map("=".join, arm.items())) for arm in copied]
         return [line if len(copied) == len(pairs) else f"{_abbreviate_names(names)}: {line}"]
 
@@ -223,7 +223,7 @@ def better_layout(run: Run) -> tuple[str, float] | None:
     fitted to a recorded run, or the workload's files are missing.
     """
     is_chosen = PLACEMENT in (run.manifest.get("job") or {}).get("chosen", ())
-    is_fixed = setting(run, "train_gpus") and not setting(run, "global_resource_planner.enabled")
+    is_fixed = job_of(run).train_gpus and not job_of(run).global_resource_planner.enabled
     if is_chosen or not is_fixed or not run.manifest.get("cost_methods"):
         return None
     try:

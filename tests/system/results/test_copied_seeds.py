@@ -7,6 +7,8 @@ import pytest
 
 import sim
 from libra.core.errors import ResultWarning
+from libra.workloads.request_trace import RequestTraceWorkload
+from libra.workloads.turn_table import TurnTableWorkload
 from sim.results.judging import copies_warning, seeds_are_copies
 from sim.results.regret import regrets
 from sim.results.sweep_text import duels
@@ -81,6 +83,8 @@ def test_seeds_are_copies_only_if_neither_arm_changes():
     assert not seeds_are_copies([(slow, fast), (fast, fast)])
 
 
-@pytest.mark.parametrize("workload", [{"kind": "requests", "path": "a.csv"}, {"order": "shuffle"}])
+@pytest.mark.parametrize(
+    "workload", [RequestTraceWorkload(path="a.csv"), TurnTableWorkload(path="a.csv", order="shuffle")]
+)
 def test_shuffling_is_not_advised_where_it_would_not_help(workload):
     assert "shuffle" not in copies_warning(workload)
