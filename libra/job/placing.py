@@ -33,7 +33,7 @@ from libra.job.declared_keys import keys_marked
 from libra.job.deriving.assembly import assemble, configs_of
 from libra.job.deriving.asynchrony import batches_ahead
 from libra.job.deriving.context import CONTEXT, NEW_TOKENS
-from libra.job.deriving.trainer import without_savings
+from libra.job.deriving.trainer import derive_profile, without_savings
 from libra.job.dp_attention import with_best_layouts
 from libra.job.planning import problem_of, workload_sizes
 from libra.job.problem import ROLLOUT_TP
@@ -186,6 +186,7 @@ def has_room_for(spec: Spec, context_tokens: int) -> bool:
     """Return whether this context length fits in GPU memory under any placement and any settings for speed."""
     spec = spec.copy()
     spec.unset(*PLACEMENT_KEYS, "colocated_engines", "stream_training", *keys_marked(FOR_SPEED))
+    derive_profile(spec)  # The model or LoRA may need FSDP all the same.
     spec.experiment.global_resource_planner = type(spec.experiment.global_resource_planner)()
     spec.experiment.policies.planning = {}
     spec.experiment.heterogeneous_rollout.max_model_len = context_tokens

@@ -298,7 +298,7 @@ class RecordedSource:
         text = f"{dropped.sum()} trajectories were dropped by the recorded run ({listed}), and are left out"
         if not any(reason.value in counts for reason in _LONG_TAIL_DROP_REASONS):
             return [*notes, Finding.detail("dropped", text)]
-        text += "; those are mostly the longest, so this workload lacks the real one's tail"
+        text += "; those are mostly the longest, so the tail is missing and this workload is too short"
         return [*notes, Finding.note("dropped", text, "record a run that drops none")]
 
     def _merged_turns(self, turns: Any) -> Any:

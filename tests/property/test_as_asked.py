@@ -31,7 +31,7 @@ def write_turns(path, rng, *, arrives=False):
                 row = f"{prompt}-{sample},{turn},{100 + prompt + 50 * turn},{rng.randint(2, 9)},{prompt}"
                 rows.append(row + f",{prompt / 10}" * arrives)
     path.write_text("\n".join(rows))
-    return {"kind": "turns", "path": str(path)}
+    return {"kind": "turns", "path": str(path), "tool_latency_s": 0}
 
 
 def workload_of(kind, folder, rng, n_samples):
@@ -81,7 +81,7 @@ def recorded_groups(folder, **more):
     return {
         "n_samples": 4,
         "batch_size": 8,
-        "workload": {"kind": "turns", "path": "t.csv", "repeat": 1, **more},
+        "workload": {"kind": "turns", "path": "t.csv", "repeat": 1, "tool_latency_s": 0, **more},
     }
 
 

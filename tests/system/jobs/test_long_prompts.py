@@ -21,6 +21,7 @@ from executor.tasks.environments.registry import find_environment
 from executor.tasks.prompts.chat import ChatTokens
 from libra.config.document import mapping_document
 from libra.core.errors import UserError
+from libra.job import derive
 from libra.job.resolve import REAL_RUN, resolve
 from libra.workloads import prompt_lengths
 from libra.workloads.formats.tokens import TokenCounter
@@ -29,7 +30,6 @@ from tests.support.fake_server import FakeConfig
 
 CONTEXT = "heterogeneous_rollout.max_model_len"
 MODEL_TOKENS, ANSWER_TOKENS, USUAL = 32768, 1024, 2048 + 1024
-SMALL_CACHE = {"executor.engines.kv_cache_memory_bytes": 64 * 6000}
 
 
 def words(count):
@@ -192,24 +192,32 @@ def test_in_a_mix_the_longest_prompt_gets_the_limit_that_another_source_set(mode
     assert context_of(document) > num_tokens(model, LONG) + 20_480
 
 
-def test_several_turns_keep_their_room_unless_only_the_first_fits(model, tmp_path):
+def fit_only(monkeypatch, tokens):
+    """Let no longer context fit, which the tiny model of these tests would on any GPU."""
+    monkeypatch.setattr(derive, "has_room_for", lambda spec, context: context <= tokens)
+
+
+def test_several_turns_keep_their_room_unless_only_the_first_fits(model, tmp_path, monkeypatch):
     short, long = (questions(tmp_path / f"{len(text)}.jsonl", text) for text in ("?", "7" * 3000))
     before, after = (
         context_of(job(model, workload(each, "search_r1", corpus_path="c"))) for each in (short, long)
     )
     assert after - before >= 3000 - 2048
-    tight = {"executor.engines.kv_cache_memory_bytes": 64 * 9000}
-    assert context_of(job(model, workload(long, "search_r1", corpus_path="c"), **tight)) == 8192
+    fit_only(monkeypatch, 9000)
+    assert context_of(job(model, workload(long, "search_r1", corpus_path="c"))) == 8192
 
 
 @pytest.mark.parametrize("blocks", [{}, REAL_RUN])
-def test_a_context_that_does_not_fit_is_refused_unless_the_job_gives_one(model, tmp_path, blocks):
+def test_a_context_that_does_not_fit_is_refused_unless_the_job_gives_one(
+    model, tmp_path, blocks, monkeypatch
+):
+    fit_only(monkeypatch, 6000)
     work = workload(questions(tmp_path / "d.jsonl", "?", "7" * 9000))
     with pytest.raises(
         UserError, match=rf"{CONTEXT}: the longest prompt of d.jsonl has 9,000 tokens.* not fit"
     ):
-        resolve(job(model, work, **SMALL_CACHE), blocks)
-    assert context_of(job(model, work, **SMALL_CACHE, **{CONTEXT: 4096})) == 4096
+        resolve(job(model, work), blocks)
+    assert context_of(job(model, work, **{CONTEXT: 4096})) == 4096
 
 
 def test_a_resumed_run_keeps_its_context(model, tmp_path):

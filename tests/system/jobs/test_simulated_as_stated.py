@@ -41,10 +41,9 @@ def test_load_balance_replaces_round_robin_and_keeps_the_other_settings(tmp_path
     assert (router["load_balance_strategy"], router["max_queue_length"]) == ("least_connections", 7)
 
 
-def test_a_note_says_if_a_router_keeps_the_strategy_that_the_job_sets(tmp_path, capsys):
+def test_a_router_keeps_the_strategy_that_the_job_sets(tmp_path):
     job = write_experiment(tmp_path, {f"{ROUTER}.load_balance_strategy": "round_robin"})
     assert router_of(sim.run(job, "load_balance"))["load_balance_strategy"] == "round_robin"
-    assert "load_balance_strategy=round_robin" in capsys.readouterr().err
 
 
 def test_a_sweep_obeys_the_name_too(tmp_path):

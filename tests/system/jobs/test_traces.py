@@ -67,7 +67,8 @@ def test_a_late_trace_plays_like_one_that_starts_at_zero(command, start):
 
 def test_a_run_names_an_ignored_column_and_a_mapping_plays_it(command):
     trace = f"{TURNS},tool_name,took\na,0,100,20,bash,30\na,1,150,20,,\n"
-    assert "note: workload: columns ignored: took" in command("run", trace, "--details", kind="turns")[1]
+    printed = command("run", trace, "--details", kind="turns", tool_latency_s=0)[1]
+    assert "note: workload: columns ignored: took" in printed
     folder, _ = command("run", trace, kind="turns", columns={"tool_latency_s": "took"})
     assert makespan_s(folder) == pytest.approx(30.2, abs=0.05)
 

@@ -85,7 +85,8 @@ def agent(times, size=400):
 
 
 def run(workload, **settings):
-    return sim.run(JOB | {"workload": workload}, set={"sim.debug": True, **settings})
+    given = workload if isinstance(workload, dict) else {"kind": "turns", "path": str(workload)}
+    return sim.run(JOB | {"workload": given | {"tool_latency_s": 0}}, set={"sim.debug": True, **settings})
 
 
 def trained(result):

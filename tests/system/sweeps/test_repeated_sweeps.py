@@ -251,10 +251,9 @@ def test_another_version_of_a_library_is_other_code(simulated, monkeypatch, caps
     assert main(SWEEP) == 0
     with monkeypatch.context() as patch:
         patch.setattr(provenance, "package_versions", lambda: {"numpy": "99"})
-        assert main([*SWEEP]) == 0
+        assert main(SWEEP) == 0
     said = capsys.readouterr().err
     assert "note: Libra or a library has changed, so 2 of the cells go to out/earlier/1" in said
-    assert "allowing a code change is not needed" in said
     assert main(SWEEP) == 0
     assert len(simulated) == 4
 

@@ -55,7 +55,7 @@ def test_compaction_and_a_sub_agent_are_played_as_the_sequences_that_the_simulat
     (folder / "turns.csv").write_text(
         "".join(["trajectory_id,turn,agent,prompt_tokens,output_tokens\n", *rows])
     )
-    sets = (*PLAYED, "total_steps=1")
+    sets = (*PLAYED, "total_steps=1", "workload.tool_latency_s=0")
     run = run_fake(folder, *sets)
     samples = [each for each in run.trainer.batches[1].samples if each.trajectory_id == 0]
     assert [(len(each.tokens), each.loss_mask.sum()) for each in samples] == [(45, 15), (13, 5), (35, 10)]

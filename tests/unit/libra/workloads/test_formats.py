@@ -327,7 +327,8 @@ def test_a_reward_may_stand_on_any_turn(play):
         for turn in (0, 1)
     ]
     chunk, notes = play(f"{TURNS},reward\n" + "".join(rows))
-    assert np.array_equal(chunk.reward, [1, -1, 0.5, 0, np.nan], equal_nan=True)
+    assert chunk.reward[:4].tolist() == [1, -1, 0.5, 0]
+    assert "1 of 5 trajectories have no reward" in notes
     assert "2 trajectories whose turns differ in reward" in notes
 
 

@@ -184,8 +184,9 @@ def test_a_few_spoilt_cells_are_named_and_counted_and_many_refuse_the_file(tmp_p
     table.loc[[5, 9], column] = "#VALUE!"
     turns, said = read(saved(tmp_path, table))
     assert any(each.startswith("2 of 64 ") and f"line 7, column {column}: '#VALUE!'" in each for each in said)
-    assert (len(turns.reward), np.isnan(turns.reward).sum()) == (
-        (62, 0) if column == "output_tokens" else (64, 2)
+    assert len(turns.reward) == (62 if column == "output_tokens" else 64)
+    assert any(each.startswith("2 of 64 trajectories have no reward") for each in said) == (
+        column == "reward"
     )
     table.loc[10:12, column] = "#VALUE!"
     with pytest.raises(UserError, match=f"line 7, column {column}"):
@@ -194,7 +195,9 @@ def test_a_few_spoilt_cells_are_named_and_counted_and_many_refuse_the_file(tmp_p
 
 def test_rewards_that_say_they_are_missing_never_refuse_a_file(tmp_path):
     table = lengths(4).assign(reward=["NaN", "None", "n/a", "1"])
-    assert np.isnan(read(saved(tmp_path, table))[0].reward).tolist() == [True, True, True, False]
+    assert any(
+        each.startswith("3 of 4 trajectories have no reward") for each in read(saved(tmp_path, table))[1]
+    )
 
 
 def test_the_last_line_of_a_killed_job_is_named_and_left_out(tmp_path):
@@ -268,8 +271,8 @@ def test_without_prompt_ids_groups_are_of_distinct_rows():
     )
     assert sorted(without.trajectories["output_tokens"]) == table["output_tokens"].tolist()
     assert without.end_s == with_ids.end_s
-    assert without.manifest["warnings"] == with_ids.manifest["warnings"]
-    assert any("every 4 consecutive rollouts form a group" in note for note in without.manifest["notes"])
+    (assumed,) = set(without.manifest["warnings"]) - set(with_ids.manifest["warnings"])
+    assert "every 4 consecutive rollouts form a group" in assumed
 
 
 @pytest.mark.parametrize("save", [forms.verl, forms.trl, forms.messages])

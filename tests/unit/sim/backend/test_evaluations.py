@@ -2,6 +2,7 @@
 
 import pytest
 
+from libra.core.errors import UserError
 from tests.support.slotted import job, run, table
 
 # Eight tasks on four slots of their own take two rounds of 100 s.
@@ -54,6 +55,6 @@ def test_evaluations_outlive_lost_engines(tmp_path, seed):
     assert result.summary["evaluation_s"] > 0
 
 
-def test_evaluations_of_an_unknown_size_are_named(tmp_path):
-    result = evaluated(tmp_path, {"interval_steps": 2})
-    assert any("set executor.evaluation.max_tasks" in line for line in result.manifest["warnings"])
+def test_evaluations_of_an_unknown_size_are_refused(tmp_path):
+    with pytest.raises(UserError, match=r"add the line `executor.evaluation.max_tasks: N`"):
+        evaluated(tmp_path, {"interval_steps": 2})
