@@ -4,7 +4,6 @@ import pytest
 
 import sim
 from libra.core.errors import UserError
-from sim.runner.extent import SCALE_NOTE
 from sim.runner.measuring import Measurement
 from sim.searches import racing
 from sim.searches.halving import Standings
@@ -84,7 +83,7 @@ def test_a_large_search_confirms_a_clear_gain_on_one_seed_and_all_replicas(tmp_p
 
 
 def measured(rate, share):
-    notes = [f"{SCALE_NOTE} with {share} % of the replicas"]
+    notes = [f"this is a scale model with {share} % of the replicas"]
     return Measurement({"trained_tokens_per_s": rate, "makespan_s": 1.0}, manifest={"notes": notes})
 
 
