@@ -31,7 +31,7 @@ class Topic(Enum):
     EVALUATION = "evaluation", Effect.MINOR
     FUSED_KERNELS = "fused kernels", Effect.MINOR
     INTERLEAVED_PIPELINES = "interleaved pipelines", Effect.MINOR
-    RESUMING = "all steps count (--steps), although the job resumes", Effect.MINOR
+    RESUMING = "the job resumes", Effect.MINOR
     LOADING_OPTIONS = "kernel, sharding and loading options", Effect.MINOR
     MTP = "multi-token prediction", Effect.MINOR, True
     OPTIMIZER_OPTIONS = "kernel and optimizer options", Effect.MINOR
@@ -54,7 +54,7 @@ class Topic(Enum):
     REWARD_SERVER = "a reward model on a server", Effect.SLOWER
     SANDBOX_SCORING = "tools that score in a sandbox", Effect.SLOWER
     TEACHER = "a teacher", Effect.SLOWER, True
-    TOOL_TIMES = "tools and their time (--workload)", Effect.SLOWER
+    TOOL_TIMES = "tools and their time", Effect.SLOWER
     TRANSFORMERS = "transformers' generation", Effect.SLOWER
     TRL_COSTS = "TRL's own costs, which no run has checked", Effect.SLOWER
 
@@ -66,7 +66,7 @@ class Topic(Enum):
     SKIPPED_ROLLOUTS = "skipped rollouts", Effect.FASTER
     SKIPPED_STAGES = "skipped stages", Effect.FASTER
 
-    DYNAMIC_SAMPLING = "dynamic sampling, taken to keep half (--log)", Effect.EITHER
+    DYNAMIC_SAMPLING = "dynamic sampling, taken to keep half", Effect.EITHER
     FIXED_LENGTH = "a fixed response length", Effect.EITHER
     FROZEN_LAYERS = "frozen or removed layers", Effect.EITHER
     LAUNCH_BLOCKING = "CUDA_LAUNCH_BLOCKING", Effect.EITHER
@@ -83,7 +83,7 @@ class Topic(Enum):
     SINGLE_CONTROLLER = "the single controller's pipeline", Effect.EITHER
     SPECULATIVE_DECODING = "speculative decoding", Effect.EITHER, True
     UNKNOWN_CODE = "code that an unknown key switches on", Effect.EITHER
-    UNKNOWN_MODEL = "the model's own shape (--model)", Effect.EITHER
+    UNKNOWN_MODEL = "the model's own shape", Effect.EITHER
 
     def __init__(self, label: str, effect: Effect, takes_memory: bool = False) -> None:
         self.label, self.effect, self.takes_memory = label, effect, takes_memory

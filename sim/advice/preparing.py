@@ -58,6 +58,12 @@ _ACCEPTANCE: Final = {
 }
 _UNKNOWN_MODEL: Final = Finding.note(Topic.UNKNOWN_MODEL.name, "an unknown model")
 _RESUMING: Final = {Topic.RESUMING: r"resume_from_|load_checkpoint_"}
+_SETTLED_BY: Final = {
+    Topic.DYNAMIC_SAMPLING: "--log",
+    Topic.TOOL_TIMES: "--workload",
+    Topic.UNKNOWN_MODEL: "--model",
+}
+"""The option that gives what Libra lacks to model a feature."""
 _DEFAULT_STEPS: Final = 100
 _DEFAULT_GPUS: Final = ("H100", "H200", "B200")
 """The GPU types tried if `--gpu` is omitted. The first on which the job fits is assumed."""
@@ -184,11 +190,12 @@ def _prepare_framework(
         not_modelled = [each for each in not_modelled if topic_of(each) is not Topic.INT4_WEIGHTS]
     not_modelled += cost_model.unpriced()
     steps, settings = request.steps or job.total_steps or _DEFAULT_STEPS, source.settings
+    resuming = settings.matching(_RESUMING) if job.total_steps and not request.steps else []
     assumptions = [
         *[f"the GPU is {cost_model.gpu.name} (--gpu)"] * (len(_gpus(inputs)) > 1),
         *filter(None, [settings.release.evidence]),
         *[f"{steps} steps (--steps)"] * (not (request.steps or job.total_steps)),
-        *(settings.matching(_RESUMING) if job.total_steps and not request.steps else ()),
+        *(f"all steps count (--steps), although {each}" for each in resuming),
         *[model.note] * bool(model.note and not model.is_guess),
         *lengths.notes,
         *trace_notes,
@@ -250,7 +257,7 @@ def _evidence(prepared: Prepared, source: Source, cost_model: CostModel, log: Lo
         Topic.LAUNCH_BLOCKING: Topic.LAUNCH_BLOCKING.is_in(source.warnings),
         Topic.UNKNOWN_MODEL: Topic.UNKNOWN_MODEL.is_in(job.unpriced_memory),
     }
-    unpriced = [topic.finding() for topic, holds in applies.items() if holds]
+    unpriced = [topic.finding(_SETTLED_BY.get(topic, "")) for topic, holds in applies.items() if holds]
     options = source.settings.matching(ENGINE_OPTIONS)
     evidence = evidence.widened([*prepared.not_modelled, *options, *unpriced])
     if named := "; ".join(evidence.doubts):

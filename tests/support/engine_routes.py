@@ -67,10 +67,10 @@ def train(folder):
 
     chosen, preprocess = [], Mixture.preprocess
 
-    def noting(layer, hidden, weights, routing_map, **more):
+    def noting(layer, hidden, weights, routing_map, *others, **more):
         """What the dispatcher is given."""
         chosen.append(routing_map.nonzero()[:, 1].view(len(routing_map), -1))
-        return preprocess(layer, hidden, weights, routing_map, **more)
+        return preprocess(layer, hidden, weights, routing_map, *others, **more)
 
     Mixture.preprocess = noting
     for replays in (True, False):
