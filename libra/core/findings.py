@@ -23,8 +23,8 @@ class Finding(str):
     """One message for the user, with its parts as attributes. As a string, it is `text; fix`.
 
     Attributes:
-        code: A name for the kind of finding, which rewording does not change. It is empty for a stored message
-            of an earlier release.
+        code: A name for the kind of finding, which rewording does not change. It is empty for a message that
+            was stored without one.
         text: What Libra found or assumed.
         fix: What the user can do about it, or "".
         key: The dotted path of the config key that it concerns, or "".

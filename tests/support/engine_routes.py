@@ -80,7 +80,7 @@ def train(folder):
             chosen.clear()
             trainer.logprobs((sample,))
             found["experts"].append(torch.stack(chosen, 1)[:-1])
-        trainer.optimizer.step = lambda: (True, 0.0, None)  # the update would clip the gradients
+        trainer.optimizer.step = lambda: (True, 0.0)  # the update would clip the gradients
         found["result"] = dataclasses.asdict(trainer.step(batch, 1))
         gradients = {shard: shard.weight.main_grad for shard in trainer.weights.shards}
         found["gradients"] = {name: each.clone() for name, each in trainer.weights.read(gradients)}

@@ -321,13 +321,6 @@ def derive_preset(spec: Spec) -> list[Finding]:
     preset = PresetWorkload(preset=name, max_context_tokens=preset_context(name, context))
     spec.experiment.workload = replace(workload, simulated=preset)
     spec.credit(SIMULATED, name, CHOSEN)
-    if _has_own_reward(spec):  # The preset's rewards are 0 or 1, and so are equal far more often than scores.
-        spec.choose({"cost.train.skip_equal_rewards": False}, CHOSEN)
     text = f"plans and simulations assume the lengths of the preset {name}, within the job's limits"
     fix = f"for real ones, set {SIMULATED}: {{kind: run, path: FOLDER}}"
     return [Finding.note("assumed_preset", text, fix, key=SIMULATED)]
-
-
-def _has_own_reward(spec: Spec) -> bool:
-    """Return whether the user's code computes the reward, so that Libra cannot know its values."""
-    return spec.task is None or hasattr(spec.task, "rewards")

@@ -120,6 +120,12 @@ def derive_training_costs(spec: Spec, executor: ExecutorConfig) -> None:
     _derive_micro_batch_tokens(spec)
 
 
+def _has_own_reward(spec: Spec) -> bool:
+    """Return whether the user's code computes the reward, so that a preset cannot tell how often it is equal."""
+    is_own_class = spec.environment is not None and ":" in str(spec.environment.environment.get("kind"))
+    return is_own_class or hasattr(spec.task, "rewards")
+
+
 def _trains_equal_groups(spec: Spec, executor: ExecutorConfig) -> bool:
     """Return whether a real run trains on the groups that the simulated workload marks as having equal rewards."""
     if spec.mix:
@@ -129,7 +135,7 @@ def _trains_equal_groups(spec: Spec, executor: ExecutorConfig) -> bool:
     return (
         executor.playback
         or executor.overlong.penalty > 0
-        or (has_binary_rewards and has_graded_rewards(spec.task))
+        or (has_binary_rewards and (has_graded_rewards(spec.task) or _has_own_reward(spec)))
         or (grpo.convention == "trl" and grpo.kl_coef > 0)  # Its KL term applies to every group.
     )
 

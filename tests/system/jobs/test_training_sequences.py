@@ -125,7 +125,7 @@ def test_a_compacted_episode_trains_like_its_sequences_as_separate_episodes(tmp_
     ],
 )
 def test_the_trainer_and_the_planner_count_every_sequence(tmp_path, turns, limits, tokens):
-    workload = {"kind": "turns", "path": table(tmp_path, turns), **limits}
+    workload = {"kind": "turns", "path": table(tmp_path, turns), "tool_latency_s": 0, **limits}
     assert trained(run(workload)) == 8 * tokens
     job = resolve(Document(JOB | {"workload": workload}), {"sim": SimConfig})
     assert workload_sizes(job).trained_tokens.tolist() == [tokens] * 8

@@ -83,7 +83,10 @@ def test_unlike_runs_get_a_warning(planned, capsys, changes, message):
 def test_a_real_run_on_toy_tasks_is_named(planned, tmp_path, data_path):
     file = shutil.copytree(planned.directory, tmp_path / "real") / "manifest.json"
     manifest = json.loads(file.read_text()) | {"world": "executor"}
-    manifest["config"]["workload"] = {"environment": {"kind": "dapo_math", "data_path": data_path}}
+    manifest["config"]["workload"] = {
+        "kind": "environment",
+        "environment": {"kind": "dapo_math", "data_path": data_path},
+    }
     file.write_text(json.dumps(manifest))
     found = sim.compare(planned, RunResult(file.parent)).warnings
     assert ["generated toy tasks" in line for line in found] == [True] * (data_path is None)
