@@ -107,7 +107,8 @@ def test_simulated_episodes_reach_the_limits_that_those_of_the_executor_reach(tm
     turns = pd.DataFrame(rows, columns=["trajectory_id", "turn", "prompt_tokens", "output_tokens"])
     turns.to_csv("turns.csv", index=False)
     job = yaml.safe_load(EXPERIMENT)
-    job["workload"] |= {"environment": environment, "simulated": {"kind": "turns", "path": "turns.csv"}}
+    played = {"kind": "turns", "path": "turns.csv", "tool_latency_s": 0}
+    job["workload"] |= {"environment": environment, "simulated": played}
     simulated = sim.run(job).turns
     for column in ("turn", "output_tokens"):
         assert simulated[column].max() == real_turns[column].max(), column
