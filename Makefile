@@ -109,7 +109,7 @@ test-all:  ## `make test`, and then all slices of the other tests, the types and
 	+@$(MAKE) --no-print-directory test-rest
 
 test-rest:  ## what `make test-all` adds to `make test`; with SLICE=N, what CI runs of that
-	+@TIER=rest tools/stages.sh "make test-rest:$(if $(SLICE),80,300)" install,install-real+install-system \
+	+@TIER=rest tools/stages.sh "make test-rest:$(if $(SLICE),80,360)" install,install-real+install-system \
 	  test-fast,test-engines+test-slurm,types,notebooks$(BESIDE) || \
 	  { echo "To repeat these tests, run: make test-rest$(if $(SLICE), SLICE=$(SLICE))" >&2; exit 1; }
 

@@ -18,9 +18,9 @@ COSTS: Final = {
     "unbound": 1.08,
     "moe": 2.52,
     "launch_s": 0.00245,
-    "fixed_s": 0.773,
+    "fixed_s": 0.727,
     "padded_token_s": 4.01e-08,
-    "offloaded_byte_s": 2.89e-11,
+    "offloaded_byte_s": 3.89e-11,
     "layer_s": 0.00139,
     "reallocation_s": 1.14,
 }

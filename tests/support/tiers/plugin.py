@@ -4,7 +4,7 @@ import re
 import subprocess
 from pathlib import Path, PurePosixPath
 
-from tests.support.tiers.table import ROOT, SLICES, file_of, name_of, read_costs, seconds_by_file
+from tests.support.tiers.table import ROOT, SLICES, UNTRIED, file_of, name_of, read_costs, seconds_by_file
 
 CHANGED_S = 300
 """The most that a run of one slice spends on other slices' tests of the folders that changed last."""
@@ -67,7 +67,9 @@ def pytest_ignore_collect(collection_path, config):
 
 def pytest_collection_modifyitems(config, items):
     rows, tier, number = read_costs(), config.getoption("tier"), config.getoption("slice")
-    wanted = {"quick": {"quick"}, "rest": {"always", *SLICES}, None: {"quick", "always", *SLICES}}[tier]
+    wanted = {"quick": {"quick"}, "rest": {"always", *SLICES}, None: {"quick", "always", *SLICES, UNTRIED}}[
+        tier
+    ]
     others = set(SLICES) - {number} if number else set()
     in_others = {test: row for test, row in rows.items() if row.tier in others}
     changed = changed_files(in_others, changed_folders()) if number else []

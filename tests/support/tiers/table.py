@@ -7,11 +7,13 @@ ROOT = Path(__file__).resolve().parents[3]
 COSTS = ROOT / "tests/costs.tsv"
 HEADER = "# Written by `make test-costs`: the tier or slice, the CPU seconds, and the test."
 SLICES = tuple("12345678")
+UNTRIED = "untried"
+"""The tier of a test that has not passed a recording yet, and that CI leaves out until it has."""
 
 
 class Row(NamedTuple):
     tier: str
-    """`quick`, `always`, or one of `SLICES`."""
+    """`quick`, `always`, one of `SLICES`, or `UNTRIED`."""
     cost_s: float
 
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 
 from tests.support.tiers import choosing, plugin
-from tests.support.tiers.table import ROOT, SLICES, Row, read_costs, write_costs
+from tests.support.tiers.table import ROOT, SLICES, UNTRIED, Row, read_costs, write_costs
 
 HERE = "tests/unit/tools/test_tiers.py"
 
@@ -147,6 +147,14 @@ def test_every_test_runs_in_each_ci_run_or_in_one_slice(monkeypatch):
     assert sorted(selected(monkeypatch, "quick") + selected(monkeypatch, "rest")) == sorted([*ROWS, *MARKED])
 
 
+def test_an_untried_test_is_in_no_tier_until_it_passes_a_recording(monkeypatch):
+    name = f"{HERE}::costing"
+    monkeypatch.setitem(ROWS, name, Row(UNTRIED, 0))
+    assert [name in selected(monkeypatch, tier) for tier in ("quick", "rest", None)] == [False, False, True]
+    assert tiers_of({}, {}, ROWS) == {name: UNTRIED}
+    assert tiers_of({name: costing(5)}, {}, ROWS) == {name: "1"}
+
+
 def test_the_tests_of_changed_folders_go_first(monkeypatch):
     assert selected(monkeypatch, "rest", "2", changed=["7.py"])[:3] == ["7.py::s", "a.py::a", "2.py::s"]
 
@@ -183,7 +191,7 @@ def test_a_failure_prints_the_command_that_repeats_its_slice():
 
 def test_the_table_has_only_known_tiers_and_a_job_on_slurm_in_every_run():
     rows = read_costs()
-    assert {row.tier for row in rows.values()} == {"quick", "always", *SLICES}
+    assert {row.tier for row in rows.values()} - {UNTRIED} == {"quick", "always", *SLICES}
     assert any(
         test.startswith("tests/real/slurm/test_faults") and row.tier == "always" for test, row in rows.items()
     )
