@@ -37,7 +37,7 @@ _INDEX_COLUMNS: Final = ("Unnamed: 0", "__index_level_0__")
 _USUAL_COLUMNS: Final = ("prompt", "messages", "question", "problem", "answer", "ground_truth", "solution")
 """Common column names, used to find a CSV header that follows a title line."""
 
-UNUSED_ROWS = "unused_rows"
+UNUSED_ROWS: Final = "unused_rows"
 """The code of the note that some of a data set's rows give no task."""
 
 

@@ -13,6 +13,7 @@ from libra.core.settings import NotSimulated
 from libra.job.choices import is_chosen
 from libra.job.declared_keys import marks_of_type
 from libra.job.deriving.episodes import ASSUMED_CORES_PER_GPU, PER_NODE, SLOTS, requested_cores
+from libra.job.deriving.trainer import runs_as_libra
 from libra.job.resolved import Resolved, to_plain
 from libra.workloads.environment import EnvironmentWorkload, episode_slots
 from libra.workloads.mix import under_source
@@ -57,7 +58,7 @@ def require_evaluation_size(job: Resolved) -> None:
     """Raise UserError if the job evaluates between steps, and the number of its held-out tasks is unknown."""
     evaluation, workload = job.executor.evaluation, job.experiment.workload
     is_known = not isinstance(workload, EnvironmentWorkload) or workload.evaluation is not None
-    if evaluation.is_on and evaluation.interval_steps and not is_known:
+    if evaluation.is_on and evaluation.interval_steps and runs_as_libra(job.spec) and not is_known:
         key = "executor.evaluation.max_tasks"
         raise UserError(
             "is required to simulate the evaluations, because their data cannot be counted here",
