@@ -166,13 +166,8 @@ class _Adviser:
         table = prepared.lengths.table.decode() if prepared.lengths else ""
         if table and (prepared.executor or study.framework == "libra"):
             self._files[LENGTHS_FILE] = lambda folder: table
-        facts = (
-            prepared.settings,
-            [*prepared.not_modelled],
-            prepared.assumptions,
-            prepared.warnings,
-            self._fit,
-        )
+        not_modelled: list[str] = [*prepared.not_modelled]
+        facts = (prepared.settings, not_modelled, prepared.assumptions, prepared.warnings, self._fit)
         return Advice(
             job,
             options,
